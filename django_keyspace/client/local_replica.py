@@ -121,13 +121,14 @@ class LocalCopy:
             # A node creates a new file at each start, so the file's identity reveals a restart.
             self._file = file_stat.st_dev, file_stat.st_ino
             self._map = map_file(file.fileno(), RECORD_BYTES, mmap.ACCESS_READ)
-        # A placeholder that has already expired. refresh() replaces it, or raises if the store may not be read.
+        # The cached status: when it expires, and the offsets of the data's age and the log time from the host's clock.
+        # This one has expired already. refresh() replaces it, or raises if the store may not be read.
         self.fresh = (0, 0, 0)
         try:
             self.refresh(boot_ns() // 1_000_000)
             self.store = _open_read_only(store_info)
             try:
-                # A trial read, of an arbitrary key.
+                # A trial read of an arbitrary key in database 0, with no minimum index and no limit on staleness.
                 self.read(0, None, "exists", (0, b"\0"))
                 # A single node's generation is the inode number of its data file.
                 if self.is_standalone and self.store.file_number() != self._generation:

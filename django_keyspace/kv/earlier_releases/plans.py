@@ -91,8 +91,11 @@ class LenientFieldPlan(CustomFieldPlan):
     def prepared_for_derived(self, value: Any) -> Any:
         """Convert the operand of a lookup on a derived value, such as the 5 in ``total__gt=5`` for a sum of the field.
 
-        It goes through the hooks without ``to_python``, as in the ORM, since that is meant for whole values of the
-        field. The exceptions are for hooks that rely on ``to_python``, and refuse or misread the operand without it.
+        As in the ORM, the result is normally ``by_hooks``: what the field's hooks, such as ``get_prep_value``, make of
+        the operand without ``to_python``, which is meant for whole values of the field. But some hooks rely on
+        ``to_python``, and refuse or misread the operand without it. Two other conversions reveal that:
+        ``without_hooks`` is what a stock field of this kind would give, and :meth:`prepared` runs ``to_python`` and
+        then the hooks.
         """
         try:
             by_hooks = self._plan_without_to_python.prepared(value)
@@ -107,6 +110,7 @@ class LenientFieldPlan(CustomFieldPlan):
         if is_unparsed_text:
             return self._prepare_as_in_earlier_releases(value)
         # The other is the stored form: " ".join(value) expects a list of words, and would join the letters of "ab c".
+        # An operand has that form if to_python() and the hooks together lead back to it.
         is_stored_form = _unless_refused(self.prepared, value) == without_hooks
         return without_hooks if is_stored_form else by_hooks
 

@@ -166,9 +166,19 @@ class KeyWalk(Matches):
         """Return a page of the next range's records. If the range goes on, its remainder is put back on the stack."""
         forward = self._plan.forward
         key_range = self._ranges_left.pop()
-        prefix, start_key, skip, _ = key_range.walk(forward)
+        # Start at the low end of the range, or at the high end if backward. The fourth value repeats ``forward``.
+        prefix, start_key, skips_start_key, _ = key_range.walk(forward)
         with_values = True
-        page, has_more = yield "list", self._storage.database, prefix, start_key, skip, forward, page_size, with_values
+        page, has_more = yield (
+            "list",
+            self._storage.database,
+            prefix,
+            start_key,
+            skips_start_key,
+            forward,
+            page_size,
+            with_values,
+        )
         if not page:
             return []
         last_row, _ = page[-1]

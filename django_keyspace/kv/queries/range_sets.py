@@ -49,6 +49,7 @@ def _matching_intervals(meta: Options, source: Source, where: Term) -> Intervals
 
     Each part of the condition excludes some intervals. The matches are the gaps between all of those.
     """
+    # Split the condition at AND. An OR or a negated group stays whole, as one part.
     required = operands(where)
     excluded = Intervals()
     # The planner finds the intervals for the plain lookups, such as score__gt=5.
@@ -66,6 +67,7 @@ def _matching_intervals(meta: Options, source: Source, where: Term) -> Intervals
             if (intervals := _matching_intervals(meta, source, alternative)) is None:
                 return None
             union += intervals
+        # A negated group excludes the keys that it covers, and any other group excludes the rest.
         excluded += union if group.negated else _complement(source, union)
     return _complement(source, excluded)
 

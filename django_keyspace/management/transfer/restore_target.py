@@ -45,12 +45,13 @@ def restore_target(data: str) -> Iterator[HostDisk]:
         with run_lock(disk.path(f"{STAGING_FOLDER}/{_RUN_LOCK}"), refusal):
             require_empty(data)  # the lock's last holder may have just finished
             try:
-                # Start without the files of an interrupted restore.
+                # Start without the journal, snapshots and unfinished identity file of an interrupted restore.
                 _empty_staging_and_remove(disk, _MEMBER_FILES)
                 yield disk
             except BaseException:
                 with contextlib.suppress(KeyspaceError):
-                    # If the block has completed the folder before it failed, only the staging files go.
+                    # _LEFTOVERS also has the folder's state and lock files. But if the block has completed the folder
+                    # before it failed, only the staging files go.
                     _empty_staging_and_remove(disk, _LEFTOVERS if has_unfinished_restore(data) else ())
                 raise
             _empty_staging_and_remove(disk, ())

@@ -47,15 +47,18 @@ class RetriedWrites:
 
         If another attempt of it is pending, the write waits for that one instead. Only the latest retry waits.
         """
+        # Only a write that is wrapped in "once" has an id, by which its retries can be recognized.
         if call[0] != "once":
             self._log.propose((call,), size_bytes, done, writer)
             return
-        _, session, sequence, lowest, is_retry, _, _ = call
+        _, session, sequence, lowest_pending_sequence, is_retry, _, _ = call
         write_id = session, sequence
+        # This dict has an entry for each write with a pending attempt: the retry that waits for it, or None if none
+        # does.
         if write_id not in self._retry_by_pending_write:
             # The store will only return the recorded result, so a small stand-in saves logging the large write again.
             if is_retry and size_bytes >= SMALL_BYTES and self._is_recorded(call):
-                call = wrap_once((session, sequence, lowest, is_retry), _STAND_IN)
+                call = wrap_once((session, sequence, lowest_pending_sequence, is_retry), _STAND_IN)
                 size_bytes = _STAND_IN_BYTES
             self._log.propose((call,), size_bytes, partial(self._on_attempt_done, write_id, done), writer)
             self._retry_by_pending_write[write_id] = None
@@ -72,7 +75,8 @@ class RetriedWrites:
         if retry is None:
             return
         (call,), (result,) = retry.calls, results
-        # A first attempt that changed nothing is not recorded. Its retry must be, or a late copy could still take effect.
+        # The retry may share the result only if the store has recorded it. A first attempt that changed nothing leaves
+        # no record. The retry is then proposed to make one, or a late copy of the write could still take effect.
         if not isinstance(result, Exception) and self._is_recorded(call):
             retry.done(results)
             return

@@ -370,6 +370,8 @@ def _aggregate_scores(
     A member of a plain set has the score 1. The smallest source must come first. As in Redis, a result of NaN becomes 0.
     """
     sources = [source for source, _ in weighted_sources]
+    # This raises if the command would combine too many members. A union reads all of each source, and an intersection
+    # at most as many as the smallest has.
     scope.count_combined(sources, None if is_union else sources[0].length)
     scores: dict[bytes, float] = {}
     for source_index, (source, weight) in enumerate(weighted_sources):
@@ -386,8 +388,8 @@ def _aggregate_scores(
             rows = chain.from_iterable(zip(keys, values or keys, strict=True) for keys, values in chunks)
         for member, value in rows:
             score = weight if source.value_type == SET else weight * value
-            # An infinite score times a weight of 0 is NaN. A union replaces that before it aggregates, and an
-            # intersection only afterwards.
+            # NaN can arise twice: above, as infinity times a weight of 0, and below, as a sum of opposite infinities. A
+            # union replaces it with 0 after each of these steps, and an intersection only after the second.
             if is_union and isnan(score):
                 score = 0.0
             score = aggregate(scores[member], score) if member in scores else score

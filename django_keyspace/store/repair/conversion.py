@@ -120,10 +120,14 @@ def _rows_within_key_limit(folder: str, name: bytes, rows: Iterable[Row]) -> Ite
             # The second byte of a record has its flags.
             if value[1] & Flag.EVICTABLE:
                 continue
+            # The database number only tells the message whether the key is a model's or a cache's.
             raise _long_key_error(folder, MODELS_BASE if name.startswith(b"models") else 0, key)
+        # A key of the deadline index is a prefix of ENTRY_BYTES, followed by the record's key.
         if name == b"deadlines" and len(key) - ENTRY_BYTES > STORED_KEY_BYTES_MAX:
             continue
-        if name == b"overlay" and key.startswith(b"n"):  # an expiry by name, which is never dropped
+        # The overlay holds expiries that are set on a key's name, apart from its record. Each has a row whose key is
+        # "n", the database number and that name. Such an expiry is never dropped.
+        if name == b"overlay" and key.startswith(b"n"):
             named_key = key[_NAME_BYTES:]
             if len(named_key) > STORED_KEY_BYTES_MAX:
                 raise _long_key_error(folder, 0, named_key)

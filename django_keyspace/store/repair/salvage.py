@@ -248,8 +248,11 @@ class _Salvage:
     def _reachable_records(self) -> Iterator[SalvagedRecord]:
         """Yield the database, key and record of each intact non-evictable record that the trees lead to.
 
-        A record is yielded only if its database is certain enough: the file is synced, no other database can hold the key,
-        or the trees are trusted. This also fills ``_gaps``, which :meth:`_unreachable_records` searches afterwards.
+        In an unsynced file, a tree may lead to a stale page of another database. A record is then yielded only if no
+        other database can hold its key, or if the trees are trusted and this database can hold it.
+
+        This also fills ``_gaps`` with the key ranges that could not be read, for :meth:`_unreachable_records` to
+        search.
         """
         trusts_trees = self._is_synced or self._guesses_databases or self._file.is_of_one_commit(self._trees.values())
         for database, tree in self._trees.items():
@@ -271,10 +274,10 @@ class _Salvage:
                     self._file.unattributed.add(key)
                     self._report.database_unknown |= len(self._candidate_databases(key)) > 1
                 row_count += 1
-            # Search for all keys if the gaps may not show all damage: an unsynced file has gaps, or there is none and yet the
-            # number of rows is wrong.
-            is_suspect = not self._is_synced if gaps else row_count != entries_of(tree)
-            if is_suspect:
+            # With gaps, the damage may go further if the file is unsynced. Without any, a wrong number of rows reveals
+            # damage.
+            gaps_may_miss_damage = not self._is_synced if gaps else row_count != entries_of(tree)
+            if gaps_may_miss_damage:
                 gaps[:] = [ALL_KEYS]  # the tree may point to stale pages
 
     def _may_hold(self, database: int, key: bytes) -> bool:
@@ -302,11 +305,13 @@ class _Salvage:
                     continue
                 candidates = self._candidate_databases(key)
                 databases_with_gap = [number for number in candidates if self._is_in_gap(number, key)]
-                # In a synced file, the only database that lacks the key is its own. Otherwise the page may be a stale one of
-                # any candidate.
+                # A page does not name its database, so the record goes to the one candidate that has lost this range of
+                # keys. In an unsynced file, the page may be a stale one of any candidate, so there must be no other
+                # candidate at all.
                 if len(databases_with_gap) == 1 and (self._is_synced or len(candidates) == 1):
                     yield databases_with_gap[0], key, record
                 elif databases_with_gap:
+                    # The record may be a lost one, but its database is uncertain.
                     self._file.unattributed.add(key)
 
     def _store_records(self, environment: Environment, records: Iterator[SalvagedRecord]) -> int:

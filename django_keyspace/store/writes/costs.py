@@ -192,7 +192,7 @@ class Estimate:
     def _exceeds_limit(self) -> bool:
         return self.reply_bytes > self._limit_bytes or self.copies_too_much or self.takes_too_long
 
-    def _work(self, time_us: int) -> None:
+    def _count_work(self, time_us: int) -> None:
         """Count the time that one operation takes beyond ``_OPERATION_US``."""
         if time_us > _OPERATION_US:
             self.work_us += time_us - _OPERATION_US
@@ -214,9 +214,10 @@ class Estimate:
         rehearsals = self._rehearsals_by_name[name]
         if self._rehearsal_us_left <= 0:
             rehearsals.calls_until_spot_check -= 1
-            # Make no spot check unless one is due, the operation may take long enough to count, and they are enabled.
+            # Skip the rehearsal if the next spot check is not due yet, if the operation is too quick to count in any
+            # case, or if spot checks are disabled.
             if rehearsals.calls_until_spot_check > 0 or bound_us <= _OPERATION_US or not self._makes_spot_checks:
-                self._work(min(bound_us, rehearsals.latest_us))
+                self._count_work(min(bound_us, rehearsals.latest_us))
                 return None
             rehearsals.calls_until_spot_check = _SPOT_CHECK_INTERVAL
         result = None
@@ -225,9 +226,10 @@ class Estimate:
             result = run(max(store.read_meta(txn).log_ms, self.now_ms))
         time_us = (thread_time_ns() - began_ns) // 1000
         self._rehearsal_us_left -= time_us
-        # A rehearsal that was given up says too little about the time, so the upper bound counts.
+        # ``run`` returns a TooLong if it has given up a long command. The time then says too little, so the bound
+        # counts.
         rehearsals.latest_us = max(time_us, bound_us) if isinstance(result, collections.TooLong) else time_us
-        self._work(rehearsals.latest_us)
+        self._count_work(rehearsals.latest_us)
         return result
 
     # --- blocks and scans
@@ -271,7 +273,7 @@ class Estimate:
                 self._rehearse_scan("range", range_digest, (database, low, high), txn, store)
             case (_, key, *_):
                 record_bytes, _, _ = self._current_size((database, key), txn, store)
-                self._work(record_bytes // _BYTES_PER_US)
+                self._count_work(record_bytes // _BYTES_PER_US)
 
     def _rehearse_scan(self, name: str, read: Callable[..., Any], arguments: Call, txn: Any, store: Environment) -> Any:
         bound_us = _scan_us(arguments[0], txn, store)
@@ -282,7 +284,7 @@ class Estimate:
         name, database = call[:2]
         self._has_deleted_range = True
         if name != "prune":  # which deletes all that it visits, so that repeating it costs nothing
-            self._work(_scan_us(database, txn, store))
+            self._count_work(_scan_us(database, txn, store))
         if OPERATIONS[name].bounds.stores == "copy":
             for key, _, _ in self._until_refused(expiry_by_name.entries(txn, store, database)):
                 record_bytes, _, _ = self._current_size((database, key), txn, store)
@@ -300,7 +302,7 @@ class Estimate:
                 record_bytes, _, _ = self._current_size(
                     (database, key), txn, store, inflates=operation.bounds.stores == "expansion"
                 )
-                self._work(record_bytes // _BYTES_PER_US)
+                self._count_work(record_bytes // _BYTES_PER_US)
                 if operation.bounds.returns == "records":
                     self.reply_bytes += _RESULT_BYTES + record_bytes
         match call:
@@ -403,7 +405,7 @@ class Estimate:
                 record_bytes, member_bytes, members = self._current_size(address, txn, store)
                 if member_bytes > _OPERATION_US * _BYTES_PER_US:  # Fast path: anything less would not count
                     average_bytes = member_bytes // max(members, 1)
-                    self._work(max(record_bytes, average_bytes) // _BYTES_PER_US)
+                    self._count_work(max(record_bytes, average_bytes) // _BYTES_PER_US)
                 if command.writes:
                     self._add_copy(address, (record_bytes, member_bytes + added_bytes, members + added_members))
             return
@@ -447,7 +449,7 @@ class Estimate:
         if bound_us > _OPERATION_US:
             # A rehearsal sees only what is stored, so add the time for the members that earlier writes have added.
             stored_size = _sum_sizes([self._stored_size(address, txn, store) for address in addresses])
-            self._work(bound_us - _time_us(stored_size, compares=len(sizes) > 1))
+            self._count_work(bound_us - _time_us(stored_size, compares=len(sizes) > 1))
         # Noted beforehand, because the rehearsal itself uses up time.
         is_spot_check = self._rehearsal_us_left <= 0
         rehearsal = self._rehearse_command(call, bound_us, txn, store)
@@ -512,7 +514,7 @@ class Estimate:
         rehearsal = None
         # A rehearsal sees the stored sources, so it tells nothing once an earlier write may have changed them.
         if self._has_deleted_range or any(source in self.written or source in self._pending for source in sources):
-            self._work(bound_us)
+            self._count_work(bound_us)
         else:
             rehearsal = self._rehearse_command(call, bound_us, txn, store)
         if isinstance(rehearsal, collections.Rehearsal):

@@ -107,7 +107,7 @@ def test_a_result_under_a_temporary_key_counts_once_unless_it_is_renamed(store: 
 def test_the_fast_path_for_small_collections_leaves_out_no_work(store: Store, size_bytes: int) -> None:
     store.write(*collection_call(0, "hset", [b"one", b"field", bytes(size_bytes)]))
     general = Estimate()
-    general._work(size_bytes // costs._BYTES_PER_US)
+    general._count_work(size_bytes // costs._BYTES_PER_US)
     assert estimate(store, command("hlen one")).work_us == general.work_us
 
 
