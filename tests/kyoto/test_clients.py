@@ -60,8 +60,19 @@ def test_the_default_database_is_0(cls: Any, arguments: dict[str, Any], store_fo
     assert KyotoTycoon(store_folder, default_db=DATABASE).get("k", 0) == "v"
 
 
-@pytest.mark.parametrize("arguments", [{"timeout": 0}, {"timeout": 86_401}, {"port": 0}, {"port": 65_536}], ids=str)
-def test_arguments_just_out_of_range(arguments: dict[str, Any]) -> None:
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        {"timeout": 0},
+        {"timeout": 86_401},
+        {"timeout": 10**400},
+        {"timeout": float("nan")},
+        {"port": 0},
+        {"port": 65_536},
+    ],
+    ids=lambda given: f"{given!s:.20}",
+)
+def test_arguments_out_of_range(arguments: dict[str, Any]) -> None:
     with pytest.raises(ImproperlyConfigured):
         KyotoTycoon(**arguments)
 
