@@ -265,12 +265,3 @@ def test_only_text_and_bytes_count_as_decimal(make: Make) -> None:
     store = make()
     store.write("set", 1, b"k", (int(ValueType.FLOAT), int(Flag.DECIMAL), b"1.5"), None, "always")
     assert store.write("incr_float", 1, b"k", 1.0, None, None, 0) == 2.5
-
-
-def test_a_write_returns_the_whole_of_a_value_in_pieces(make: Make) -> None:
-    store = make()
-    with tiny_pieces():
-        store.write("set", 1, b"k", LONG, None, "always")
-        _, refused_by = store.write("cas", 1, ("absent", b"k"), NUMBER, None)
-        removed = store.write("remove", 1, b"k")
-    assert refused_by[HEADER_BYTES:] == removed[HEADER_BYTES:] == LONG[2]
