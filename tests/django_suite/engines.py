@@ -21,6 +21,7 @@ from typing import Any
 
 from django_keyspace.node.process import free_ports
 from django_keyspace.testing import RunningCluster, running_cluster
+from tests.support.aliases import DATABASE, KEY_SETTINGS
 from tests.support.certificates import Certificates
 
 KEYSPACE_BACKEND = "django_keyspace.backend.KeyspaceCache"
@@ -69,6 +70,10 @@ class Engine:
         """Return BACKEND and LOCATION for an entry of ``CACHES``."""
         return {"BACKEND": self.backend, "LOCATION": self.location(store)}
 
+    def completed(self, params: dict[str, Any]) -> dict[str, Any]:
+        """Return an entry of ``CACHES`` with this engine's settings wherever Django's test gives none."""
+        return params
+
 
 class LocMemEngine(Engine):
     """Django's own in-memory cache: shows that the runner itself asks nothing but what Django's tests ask."""
@@ -84,6 +89,27 @@ class EmbeddedEngine(Engine):
 
     def location(self, store: str) -> str:
         return str(self.folder / f"store-{self.number(store)}")
+
+
+class AwkwardEngine(EmbeddedEngine):
+    """The same with a database, a key prefix and a version other than the defaults."""
+
+    not_applicable = {
+        f"{test_class}.{name}": "expects the default version"
+        for test_class in ("KeyspaceCacheTests", "KeyspaceAsyncCacheTests")
+        for name in (
+            "test_cache_versioning_delete",
+            "test_cache_versioning_get_set",
+            "test_cache_versioning_get_set_many",
+            "test_cache_versioning_has_key",
+            "test_cache_versioning_incr_decr",
+            "test_decr_version",
+            "test_incr_version",
+        )
+    }
+
+    def completed(self, params: dict[str, Any]) -> dict[str, Any]:
+        return KEY_SETTINGS | params | {"OPTIONS": {"database": DATABASE, **params.get("OPTIONS", {})}}
 
 
 class NodeEngine(Engine):
@@ -249,6 +275,7 @@ class DjangoRedisEngine(RedisEngine):
 ENGINES: dict[str, Callable[[], Engine]] = {
     "locmem": LocMemEngine,
     "embedded": EmbeddedEngine,
+    "awkward": AwkwardEngine,
     "node": NodeEngine,
     "node-tls": NodeTlsEngine,
     "cluster": ClusterEngine,

@@ -109,7 +109,7 @@ def _set_django_up(engine: Engine, tests_folder: Path) -> None:
         "OPTIONS": {"context_processors": CONTEXT_PROCESSORS},
     }
     settings.configure(
-        CACHES={"default": engine.settings("default")},
+        CACHES={"default": engine.completed(engine.settings("default"))},
         DATABASES={alias: {"ENGINE": "django.db.backends.sqlite3"} for alias in ("default", "other")},
         DEFAULT_AUTO_FIELD="django.db.models.AutoField",
         INSTALLED_APPS=INSTALLED_APPS,

@@ -136,7 +136,8 @@ def _from_mixin(engine: Engine, variant: str | None) -> type[unittest.TestCase]:
         name = f"Keyspace{variant.capitalize()}CacheTests"
     body = {"__module__": __name__, "incr_decr_type_error": engine.incr_decr_type_error}
     made = type(name, (tests.BaseCacheTests, TestCase), body)
-    return override_settings(CACHES=tests.caches_setting_for_tests(**params))(made)
+    caches = {alias: engine.completed(entry) for alias, entry in tests.caches_setting_for_tests(**params).items()}
+    return override_settings(CACHES=caches)(made)
 
 
 def _own_session_engine(engine: Engine) -> type[unittest.TestCase]:
@@ -218,7 +219,7 @@ def _moved_caches(caches: dict[str, dict[str, Any]], engine: Engine, locmem_beco
             moved[alias] = params
         elif backend in replacements:
             store = params.get("LOCATION", "default")
-            moved[alias] = params | engine.settings(store) | {"BACKEND": replacements[backend]}
+            moved[alias] = engine.completed(params) | engine.settings(store) | {"BACKEND": replacements[backend]}
         else:
             raise SuiteMismatch(f"Django's tests name the backend {backend}, which no table in {__name__} replaces.")
     return moved

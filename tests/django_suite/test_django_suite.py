@@ -69,8 +69,8 @@ def run_python(*arguments: str) -> tuple[int, str]:
     return process.returncode, output[-12_000:]
 
 
-LEFT_OUT = {"redis": 5, "django-redis": 15}
-"""Tests that the engines of Redis' clients leave out; engines.py has the reasons."""
+LEFT_OUT = {"awkward": 7, "redis": 5, "django-redis": 15}
+"""How many tests of a suite an engine may leave out; engines.py has the reasons."""
 
 
 def combinations() -> list[object]:
@@ -81,8 +81,8 @@ def combinations() -> list[object]:
             if (engine, suite) in NOT_NEEDED:
                 continue
             marks = [pytest.mark.slow] if suite in suites.MIXIN_SUITES else []
-            marks += [] if engine in ("locmem", "embedded") else [pytest.mark.node]
-            marks += [] if engine in ("embedded", "node") else [pytest.mark.exhaustive]
+            marks += [] if engine in ("locmem", "embedded", "awkward") else [pytest.mark.node]
+            marks += [] if engine in ("embedded", "awkward", "node") else [pytest.mark.exhaustive]
             package = engine.replace("-", "_") if engine in ("redis", "django-redis") else "django"
             marks += [] if find_spec(package) else [pytest.mark.skip(reason=f"{package} is not installed")]
             found.append(pytest.param(engine, suite, marks=marks, id=f"{engine}-{suite}"))

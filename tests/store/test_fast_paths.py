@@ -26,6 +26,7 @@ from tests.store.helpers import EVICTABLE, MIB, put, shared_rows, small_options,
 from tests.support.outcomes import outcome
 
 DAY_MS = 86_400_000
+in_both_databases = pytest.mark.parametrize("database", [0, 1])
 
 
 @dataclass
@@ -62,9 +63,9 @@ def read_at(store: Store, now_ms: int, function: Any, *arguments: Any) -> Any:
     return store.read_transaction("test", lambda txn, environment: function(txn, environment, now_ms, *arguments))
 
 
-def records(store: Store) -> dict[bytes, Any]:
-    """Return the records of database 0, without their revisions."""
-    rows = store.read_transaction("test", lambda txn, environment: list(txn.cursor(environment.databases[0])))
+def records(store: Store, database: int) -> dict[bytes, Any]:
+    """Return the records of a database, without their revisions."""
+    rows = store.read_transaction("test", lambda txn, environment: list(txn.cursor(environment.databases[database])))
     found = {}
     for key, record in rows:
         value_type, flags, checksum, _, deadline_ms, bucket = unpack_header(record)
@@ -79,14 +80,15 @@ def kept_count(store: Store) -> object:
 # ------------------------------------------------------------------------------------------------- writes
 
 
-def test_set_many_stores_what_single_sets_store(store: Store, general: Store) -> None:
+@in_both_databases
+def test_set_many_stores_what_single_sets_store(store: Store, general: Store, database: int) -> None:
     kinds = list(product([None, 1_000, DAY_MS], [False, True]))
     for number, overwrite in enumerate(product(kinds, repeat=2)):
         for expire, kept in overwrite:
             key = b"%d" % number
-            store.write("set_many", 0, [(key, val(b"v", kept=kept))], expire)
-            put(general, key, b"v", expire, kept=kept)
-        assert records(store) == records(general), overwrite
+            store.write("set_many", database, [(key, val(b"v", kept=kept))], expire)
+            general.write("set", database, key, val(b"v", kept=kept), expire, "always")
+        assert records(store, database) == records(general, database), overwrite
         assert shared_rows(store) == shared_rows(general), overwrite
         assert kept_count(store) == kept_count(general) != {}, overwrite
 
@@ -101,34 +103,35 @@ def test_set_many_stores_what_single_sets_store(store: Store, general: Store) ->
         (b"five", 0, False),
     ],
 )
+@in_both_databases
 def test_incr_counts_as_the_general_path_does(
-    store: Store, general: Store, time: Time, digits: bytes, passed_ms: int, is_damaged: bool
+    store: Store, general: Store, time: Time, digits: bytes, passed_ms: int, is_damaged: bool, database: int
 ) -> None:
-    general.write("set_expiry", 0, b"other", DAY_MS)  # an expiry by name rules the fast path out
+    general.write("set_expiry", database, b"other", DAY_MS)  # an expiry by name rules the fast path out
     for each in (store, general):
-        each.write("set", 0, b"n", (int(ValueType.INTEGER), EVICTABLE, digits), 1_000, "always")
+        each.write("set", database, b"n", (int(ValueType.INTEGER), EVICTABLE, digits), 1_000, "always")
         if is_damaged:
             environment = each.handle.environment
-            with environment.begin(write=True, db=environment.databases[0]) as txn:
+            with environment.begin(write=True, db=environment.databases[database]) as txn:
                 txn.put(b"n", txn.get(b"n")[:-1] + b"6")
     time.now_ms += passed_ms
-    call = "incr", 0, b"n", 1, 0, DAY_MS, EVICTABLE
+    call = "incr", database, b"n", 1, 0, DAY_MS, EVICTABLE
     assert outcome(store.write, *call) == outcome(general.write, *call)
-    assert records(store) == records(general)
+    assert records(store, database) == records(general, database)
 
 
 # ------------------------------------------------------------------------------------------------- reads
 
 
 @pytest.mark.parametrize("passed_ms", [999, 1_000])
-def test_get_many_finds_what_get_finds(store: Store, time: Time, passed_ms: int) -> None:
-    put(store, b"expiring", expire=1_000)
-    put(store, b"lasting")
-    put(store, b"in pieces", bytes(100_000), 1_000)
+@in_both_databases
+def test_get_many_finds_what_get_finds(store: Store, time: Time, passed_ms: int, database: int) -> None:
+    store.write("set_many", database, [(b"expiring", val(b"v")), (b"in pieces", val(bytes(100_000)))], 1_000)
+    store.write("set", database, b"lasting", val(b"v"), None, "always")
     keys = [b"expiring", b"missing", b"lasting", b"in pieces", b"lasting"]
     now_ms = time.now_ms + passed_ms
-    singly = [read_at(store, now_ms, queries.get, 0, key) for key in keys]
-    assert read_at(store, now_ms, queries.get_many, 0, keys) == singly
+    singly = [read_at(store, now_ms, queries.get, database, key) for key in keys]
+    assert read_at(store, now_ms, queries.get_many, database, keys) == singly
 
 
 def test_a_count_is_the_length_of_the_listing(store: Store, time: Time) -> None:
