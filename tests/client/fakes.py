@@ -31,6 +31,7 @@ class FakeNode:
     Attributes:
         calls: what came, but for ``members``.
         hellos: fields of the clients' hellos.
+        record: what it answers to a read with a consistency level.
     """
 
     def __init__(self, name: str, script: str = "ok", *, cluster: str | None = "c1", greets: bool = True) -> None:
@@ -41,6 +42,7 @@ class FakeNode:
         self.peers: dict[str, FakeNode] = {name: self}
         self.leader: str | None = None
         self.index = 100
+        self.record = f"record of {name}".encode()
         self._hello = replace(HELLO, node=name, cluster=cluster)
         self._greets = greets
         self._lock = threading.Lock()
@@ -100,7 +102,7 @@ class FakeNode:
         if word != "ok":
             return number, word, "so it says"
         if call[0] == "at":
-            return number, "ok", (f"record of {self.name}".encode(), self.index, 0, self.name)
+            return number, "ok", (self.record, self.index, 0, self.name)
         return number, "ok", True, self.index
 
     def _members(self) -> dict[str, Any]:

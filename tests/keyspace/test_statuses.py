@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import signal
 import socket
 import threading
@@ -9,6 +10,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 from unittest.mock import DEFAULT, Mock
+from zlib import crc32
 
 import pytest
 
@@ -21,13 +23,15 @@ from django_keyspace.exceptions import (
     NoSpace,
     UnknownOutcome,
 )
-from django_keyspace.keyspace import Client, str_status
+from django_keyspace.keyspace import KEYSPACE_NOCONNECTION, KEYSPACE_NOMASTER, Client, str_status
 from django_keyspace.keyspace.base_client import WRITE
 from django_keyspace.keyspace.batches import PIECE_CALLS
 from django_keyspace.kyoto import KyotoTycoon
 from django_keyspace.protocol.addresses import SOCKET_FILE
 from django_keyspace.store import open_store
+from django_keyspace.store.records.record import ValueType, pack_header
 from django_keyspace.testing import RunningNode, running_node
+from tests.client.fakes import FakeCluster, FakeNode
 from tests.contract.engines import Place
 from tests.keyspace.conftest import Proxy
 from tests.keyspace.expectations import rows
@@ -36,6 +40,7 @@ HEALTHY = ("SUCCESS", "SUCCESS", "SUCCESS", "SUCCESS")
 NO_ANSWER_IN_MASTER_TIMEOUT = ("NOSERVICE", "FAILURE", "NOCONNECTION", "MASTER_TIMEOUT")
 NO_ANSWER_IN_GLOBAL_TIMEOUT = ("NOSERVICE", "FAILURE", "NOCONNECTION", "GLOBAL_TIMEOUT")
 FROZEN_IN_MID_CALL = ("NOSERVICE", "FAILURE", "SUCCESS", "GLOBAL_TIMEOUT")
+RECORD = pack_header(ValueType.TEXT, 0, crc32(b"v"), 1, 0, 0) + b"v"
 
 CALLS: dict[str, Callable[[Client], Any]] = {
     "set": lambda c: c.set("k", "v"),
@@ -149,6 +154,35 @@ def test_get_master_and_get_state_when_nothing_listens(free_address: str) -> Non
     client = with_timeouts([free_address], global_ms=60_000, master_ms=150)
     assert str_status(client.get_master()) == "KEYSPACE_NOCONNECTION"
     assert str_status(client.get_state(0)) == "KEYSPACE_NOCONNECTION"
+
+
+@pytest.mark.parametrize(
+    ("listed", "expected"), [("abc", 1), ("ba", 0), ("cab", 2), ("ac", KEYSPACE_NOMASTER), ("a", KEYSPACE_NOMASTER)]
+)
+def test_get_master_finds_the_leader_among_the_listed_nodes(listed: str, expected: int) -> None:
+    with contextlib.closing(FakeCluster("b", a="->b", b="ok", c="->b")) as cluster:
+        assert Client([cluster[name].address for name in listed]).get_master() == expected
+
+
+@pytest.mark.parametrize(("leader", "connectivity"), [("a", "SUCCESS"), (None, "NOMASTER")])
+def test_a_dirty_read_tells_whether_a_node_leads(leader: str | None, connectivity: str) -> None:
+    with contextlib.closing(FakeCluster(leader, a="ok", b="ok")) as cluster:
+        for node in cluster.nodes.values():
+            node.record = RECORD
+        client = Client(cluster.addresses)
+        assert client.dirty_get("k") == "v"
+        assert statuses(client) == ("SUCCESS", "SUCCESS", connectivity, "SUCCESS")
+
+
+def test_a_client_does_not_move_from_its_first_single_node_to_another() -> None:
+    with contextlib.closing(FakeNode("b", cluster=None)) as second:
+        with contextlib.closing(FakeNode("a", cluster=None)) as first:
+            first.record = RECORD
+            client = Client([first.address, second.address])
+            assert [client.dirty_get("k"), client.get_master()] == ["v", 0]
+        client.set_master_timeout(100)
+        assert [client.get_master(), client.dirty_get("k")] == [KEYSPACE_NOCONNECTION, None]
+        assert second.calls == []
 
 
 @pytest.mark.node

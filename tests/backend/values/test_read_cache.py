@@ -177,6 +177,35 @@ def test_a_node_does_not_resend_a_held_value(location: str, consistency: str, va
 
 @on_node
 @pytest.mark.parametrize("is_async", [False, True])
+def test_a_computation_does_not_use_a_held_value_that_only_a_lagging_node_confirms(
+    location: str, is_async: bool
+) -> None:
+    cache = KeyspaceCache(location, alias_params(consistency="dirty"))
+    cache.set("fragment", PAGE, tags="t")
+    assert cache.get("fragment") == cache.get("fragment") == PAGE
+    send = cache._send_operation
+    read = "get", DATABASE, full_key("fragment").encode()
+    old_record = send(*read)
+    KeyspaceCache(location, alias_params()).invalidate_tags("t")
+
+    def lagging_node(*call: Any) -> Any:
+        if call[:3] != read:
+            return send(*call)
+        return old_record if call == read else UNCHANGED
+
+    async def render() -> Any:
+        return await cache.aget("fragment", "missing")
+
+    cache._read, cache._asend_operation = lagging_node, sync_to_async(lagging_node)
+    if is_async:
+        page = asyncio.run(cache.aget_or_set("page", render))
+    else:
+        page = cache.get_or_set("page", lambda: cache.get("fragment", "missing"))
+    assert page == "missing"
+
+
+@on_node
+@pytest.mark.parametrize("is_async", [False, True])
 def test_a_node_that_refuses_conditional_reads_is_asked_only_once(cache: KeyspaceCache, is_async: bool) -> None:
     cache.set("k", [PAGE])
     do, refused = cache._send_operation, []

@@ -227,6 +227,15 @@ def test_the_writes_of_a_killed_process_get_a_checkpoint(store: Store, by: str) 
     assert got(store, b"last") == b"v"
 
 
+def test_a_pool_workers_increment_of_a_kept_counter_survives_a_power_cut(
+    store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(checkpoints, "ends_without_notice", lambda: True)
+    assert [store.write("incr", 1, b"n", 1, 0, None, 0) for _ in range(2)] == [1, 2]
+    cut_power(store)
+    assert store.write("incr", 1, b"n", 1, 0, None, 0) == 3
+
+
 def test_the_first_kept_record_may_be_a_large_one(tmp_path: Path) -> None:
     store = make(tmp_path, max_bytes=MIB)
     put(store, b"k", bytes(50_000), kept=True)
