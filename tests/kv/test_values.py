@@ -17,7 +17,11 @@ from django.utils.safestring import mark_safe
 from django.utils.translation import gettext_lazy
 
 from django_keyspace import kv
+from django_keyspace._platform import IS_WINDOWS
+from django_keyspace.exceptions import InvalidArgument
+from django_keyspace.operations import KEY_BYTES_MAX
 from tests.contract.engines import Place
+from tests.kv.conftest import Define
 
 Ask = Callable[..., Any]
 
@@ -190,6 +194,22 @@ def test_defaults_and_display() -> None:
     assert Value().more is None and Value(color="b").get_color_display() == "Blue"
 
 
+@pytest.mark.parametrize(("value", "shown"), [(0, "Off"), (7, 7), (None, None)])
+def test_a_value_without_a_label_is_displayed_as_it_is(define: Define, value: Any, shown: Any) -> None:
+    model = define(level=f.IntegerField(choices=[(0, "Off")], null=True))
+    assert model(level=value).get_level_display() == shown
+
+
+@pytest.mark.parametrize("pk", [("a",), ("a", "b", "c"), "ab", 0, None], ids=repr)
+def test_a_key_needs_one_value_for_each_field(define: Define, pk: Any) -> None:
+    model = define(meta={"key": ("a", "b")}, a=f.TextField(), b=f.TextField())
+    with pytest.raises(InvalidArgument):
+        model._meta.make_key(pk)
+    if isinstance(pk, tuple):
+        with pytest.raises(ValueError):
+            model().pk = pk
+
+
 def errors_of(member: Member, **arguments: Any) -> dict[str, list[str]]:
     """What full_clean finds: codes by field."""
     try:
@@ -225,6 +245,25 @@ def test_full_clean_asks_the_store_for_unique_values(alias: Place) -> None:
     assert errors_of(Member(nick="ann", first="C"), validate_unique=False) == {}
     with pytest.raises(ValidationError, match="Club member with this Mail address already exists"):
         Member(nick="bob", mail="ann@example.org").full_clean()
+
+
+@pytest.mark.skipif(IS_WINDOWS, reason="a store on Windows has shorter keys")
+def test_full_clean_accepts_the_longest_key_that_can_be_stored(define: Define) -> None:
+    model = define(name=f.TextField(primary_key=True), text=f.TextField())
+    longest = "x" * (KEY_BYTES_MAX - len(model._meta.record_prefix + model._meta.make_key("x")) + 1)
+    assert errors_of(model(name=longest + "x", text="a")) == {"name": ["unstorable"]}
+    assert errors_of(model(name=longest, text=longest * 2)) == {}
+    model.objects.create(name=longest)
+    assert model.objects.get(pk=longest).name == longest
+
+
+@pytest.mark.parametrize(
+    ("field", "value"), [(f.TimeField, datetime.time(9, tzinfo=CET)), (f.FloatField, float("nan"))], ids=["zone", "NaN"]
+)
+def test_full_clean_finds_a_value_that_only_an_index_refuses(define: Define, field: Any, value: Any) -> None:
+    model = define(plain=field(), indexed=field(db_index=True), unique=field(unique=True))
+    obj = model(plain=value, indexed=value, unique=value)
+    assert errors_of(obj) == {"indexed": ["unstorable"], "unique": ["unstorable"]}
 
 
 def test_saving_does_not_validate_as_with_djangos_models(alias: Place, ask: Ask) -> None:
