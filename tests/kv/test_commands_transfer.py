@@ -24,6 +24,7 @@ from django_keyspace._platform import IS_WINDOWS
 from django_keyspace.exceptions import UnknownOutcome
 from django_keyspace.kv import registry
 from django_keyspace.management.transfer import model_loading
+from tests.kv.changed_classes import erase
 from tests.kv.drift import drift
 from tests.kv.samples import Note, Person, Visit, people
 
@@ -205,6 +206,14 @@ def test_existing_objects_are_overwritten_or_kept(written: Any) -> None:
     assert [(obj.text, obj.rank) for obj in Note.objects.all()] == [("note 1", 0), ("note 2", 0)]
     assert [obj.pk for obj in Note.objects.filter(rank=9)] == []
     assert Note.objects.create().pk == 3  # continues after the ids in the file
+
+
+def test_an_object_without_an_id_overwrites_nothing_if_the_sequence_is_behind(written: Any) -> None:
+    """Release 0.1.0 could leave a store like this."""
+    Note.objects.create(text="mine")
+    erase(Note, Note._meta.sequence_key)
+    load(written({"model": "samples.note", "fields": {"text": "loaded"}}))
+    assert list(Note.objects.values_list("pk", "text")) == [(1, "mine"), (2, "loaded")]
 
 
 @pytest.mark.parametrize("keep_existing", [False, True])

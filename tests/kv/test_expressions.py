@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from django.core.paginator import Paginator
 from django.db import connection, models
-from django.db.models import Count, F, Max, Q, Sum, Value
+from django.db.models import Avg, Count, F, Max, Q, Sum, Value
 from django.db.models.fields.json import KT
 from django.db.models.functions import Cast, Coalesce, Now, Trunc, TruncDay
 from django.db.models.lookups import Exact
@@ -299,3 +299,32 @@ def test_a_lookup_expression_converts_its_value_once(objects: None) -> None:
 def test_refusals(expressions: dict[str, Any], message: str) -> None:
     with pytest.raises(kv.QueryError, match=message):
         Lenient.objects.annotate(**expressions)
+
+
+def test_times_of_day_can_only_be_subtracted() -> None:
+    for expression in (F("start") + F("end"), F("start") * F("end"), F("start") / F("end")):
+        with pytest.raises(kv.QueryError):
+            Lenient.objects.annotate(x=expression)
+
+
+@pytest.mark.parametrize(("base", "mean"), [(models.FloatField, -1.5), (models.IntegerField, 1.5)])
+def test_only_a_mean_of_floats_is_loaded_by_their_field(define: Define, base: Any, mean: float) -> None:
+    negated = type("Negated", (base,), {"from_db_value": lambda self, value, *_: -value})
+    model = define(x=negated())
+    model.objects.bulk_create(model(x=x) for x in (1, 2))
+    assert model.objects.aggregate(mean=Avg("x")) == {"mean": mean}
+
+
+def test_the_default_order_may_have_expressions(define: Define) -> None:
+    model = define(meta={"ordering": [F("n").desc(nulls_last=True), "-pk"]}, n=models.IntegerField(null=True))
+    model.objects.bulk_create(model(n=n) for n in (0, 5, None, 0))
+    assert [thing.pk for thing in model.objects.all()] == [2, 4, 1, 3]
+
+
+def test_a_slice_in_an_order_that_only_begins_like_the_key(define: Define) -> None:
+    fields = {name: models.IntegerField(db_index=name == "c") for name in "abcd"}
+    model = define(meta={"key": ("a", "b")}, **fields)
+    model.objects.bulk_create(model(a=n // 4, b=n % 4, c=n % 3, d=-n) for n in range(12))
+    matches = model.objects.filter(c__gte=1, d__lt=0)
+    for last in ("-b", "d"):
+        assert [thing.pk for thing in matches.order_by("a", last)[:3]] == [(0, 2), (0, 1), (1, 3)]

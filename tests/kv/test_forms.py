@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 from django import forms
+from django.contrib import admin
 from django.core.exceptions import FieldError
 from django.core.paginator import Paginator
 from django.db import models as f
@@ -211,6 +212,32 @@ def test_a_value_is_taken_between_validation_and_saving(changes: dict[str, Any],
         form.save()
     assert list(form.errors) == [field] and "already exists" in str(form.errors[field])
     assert Book.objects.count() == 1
+
+
+def test_a_receivers_duplicate_is_no_error_of_the_form() -> None:
+    def add_twin(instance: Book, **kwargs: Any) -> None:
+        Book.objects.create(title="Twin", isbn=instance.isbn)
+
+    form = BookForm({"title": "New", "isbn": "3", "pages": "9", "shelf": "n", "tags": "[]"})
+    kv.post_save.connect(add_twin, Book)
+    try:
+        with pytest.raises(kv.DuplicateValue):
+            form.save()
+    finally:
+        kv.post_save.disconnect(add_twin, Book)
+    assert form.errors == {} and Book.objects.get().title == "New"
+
+
+def test_a_row_of_the_admins_list_notices_a_changed_value(rf: RequestFactory) -> None:
+    model_admin = kv.ModelAdmin(Book, admin.AdminSite())
+    row_form = model_admin.get_changelist_form(rf.get("/"), fields=["pages"])
+    shown = row_form(instance=emma())
+    assert "isbn" not in shown.fields
+    sent = {"pages": "6", "initial-pages": "5"}
+    assert row_form(sent, instance=Book.objects.get()).is_valid()
+    Book.objects.update(pages=7)
+    assert row_form(sent, instance=Book.objects.get()).has_error("pages", "conflict")
+    assert row_form({"pages": "6"}, instance=Book.objects.get()).is_valid()  # a page without the hidden value
 
 
 def test_form_without_a_revision_skips_the_conflict_check() -> None:

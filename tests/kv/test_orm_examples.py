@@ -5,6 +5,7 @@ from __future__ import annotations
 import datetime
 from collections.abc import Iterator
 from datetime import date, timedelta
+from decimal import Decimal
 from typing import Any
 
 import pytest
@@ -96,6 +97,7 @@ def test_functions(books: Any) -> None:
         (db.Sign("shelf"), 1),
         (db.Abs(F("shelf") - 9), 7),
         (db.Mod("rating", 3), 1),
+        (db.Mod(Value(Decimal("5.1")), Value(Decimal(2))), Decimal("1.1")),
         (db.Coalesce(F("shelf") - 2, 9), 0),
         (db.Coalesce(Value(""), "title"), ""),
         (db.Length(Value("")), 0),
@@ -183,6 +185,15 @@ def test_a_taken_value_fails_validation(books: Any) -> None:
     }
 
 
+def test_a_copy_that_keeps_the_key_fails_validation(books: Any) -> None:
+    book = books.get(pk=1)
+    book.validate_unique()
+    book._state.adding = True
+    with pytest.raises(ValidationError) as raised:
+        book.validate_unique()
+    assert set(raised.value.error_dict) == {"id", "title"}
+
+
 def test_combined_query_sets(books: Any) -> None:
     second = books.filter(shelf=2).order_by("pk")
     good = books.filter(rating=4)
@@ -207,6 +218,12 @@ def test_groups_and_defaults(books: Any) -> None:
     assert list(sizes) == [1, 2, 2]
     assert list(sizes.distinct()) == [1, 2]
     assert books.filter(shelf=9).aggregate(best=Max("rating", default=0)) == {"best": 0}
+
+
+def test_the_fields_in_a_condition_on_groups_divide_them(books: Any) -> None:
+    leap_day = books.filter(day=date(2024, 2, 29)).values("day").annotate(size=Count("pk"))
+    for on_a_shelf in (Q(shelf=1) | Q(shelf=2), Q(shelf=1) ^ Q(shelf=2)):
+        assert [group["size"] for group in leap_day.filter(Q(size__gt=5) | on_a_shelf)] == [1, 1], on_a_shelf
 
 
 def test_dates_of_filtered_objects(books: Any) -> None:

@@ -361,6 +361,46 @@ def test_values_that_release_0_2_0_stored(
     assert items.get().x == items.get(x=value).x == value
 
 
+def unsealed(text: str) -> str:
+    return text.removeprefix("sealed ")
+
+
+@pytest.mark.parametrize(
+    "field",
+    [
+        custom(f.TextField, str, unsealed, get_db_prep_value=sealed),
+        custom(f.TextField, to_python=lambda self, text: unsealed(text), get_db_prep_value=sealed),
+    ],
+    ids=["from_db_value", "to_python"],
+)
+def test_a_lookup_finds_a_value_from_before_its_hook_ran(field: Any) -> None:
+    old = define(x=f.TextField())
+    old.objects.create(x="a")
+    erase(old, old._storage().schema.fields.key)
+    assert define(x=field()).objects.get(x="a").x == "a"
+
+
+@pytest.mark.parametrize("base", [f.BinaryField, f.TextField])
+def test_a_digest_in_bytes_is_stored_instead_of_the_secret(base: Any) -> None:
+    model = define(x=custom(base, get_db_prep_value=lambda self, value, *_, **__: b"\0digest")())
+    model.objects.create(x=b"secret" if base is f.BinaryField else "secret")
+    assert records(model) == [{"id": 1, "x": b"\0digest"}]
+
+
+def test_a_custom_decimal_is_rounded_to_its_places() -> None:
+    items = define(x=custom(f.DecimalField, load=Decimal)(max_digits=5, decimal_places=2)).objects
+    items.create(x=Decimal("1.256"))
+    assert items.get(x=Decimal("1.26")).x == Decimal("1.26")
+
+
+@pytest.mark.filterwarnings("ignore:.*naive datetime")
+def test_a_field_may_store_times_in_a_zone_of_its_own(settings: Any) -> None:
+    settings.TIME_ZONE = "Asia/Tokyo"
+    items = define(x=custom(f.DateTimeField, lambda moment: moment.replace(tzinfo=None), in_utc)()).objects
+    items.create(x=NOON.replace(tzinfo=datetime.UTC))
+    assert items.get().x == NOON.replace(tzinfo=datetime.UTC)
+
+
 def old_keys(hook: str, convert: Any, *keys: str, load: Any = None) -> Any:
     """Store keys as release 0.2.0 did, and return the model whose hook that release ignored."""
     old = define(x=custom(f.TextField, str)(primary_key=True))

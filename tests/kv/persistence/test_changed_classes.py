@@ -73,6 +73,29 @@ def test_changed_field_type(before: Any, stored: Any, after: Any, wanted: Any, h
         reindex(model, needed=not is_repaired)
 
 
+def test_a_changed_type_without_time_zones(settings: Any) -> None:
+    settings.USE_TZ = False
+    store(f.IntegerField(db_index=True), [10, 9])
+    assert define(x=f.TextField(db_index=True)).objects.get(x="9").pk == 2
+
+
+def test_an_index_of_times_from_before_use_tz(settings: Any) -> None:
+    settings.TIME_ZONE = "Asia/Tokyo"
+    settings.USE_TZ = False
+    store(f.DateTimeField(db_index=True), ["2024-01-02T12:00"])
+    settings.USE_TZ = True
+    model = define(x=f.DateTimeField(db_index=True))
+    assert model.objects.get(x="2024-01-02T03:00Z").pk == 1
+    reindex(model)
+    assert model.objects.get(x="2024-01-02T03:00Z").pk == 1
+
+
+def test_an_added_time_stamp_that_allows_none_is_not_invented_by_a_read() -> None:
+    store(f.IntegerField(), [1])
+    model = define(x=f.IntegerField(), seen=f.DateTimeField(auto_now=True, null=True))
+    assert model.objects.get().seen is None
+
+
 def test_a_value_that_cannot_be_converted() -> None:
     store(f.TextField(), ["1.5"])
     with pytest.raises(kv.ModelChanged, match=r"'1\.5'.*upgrade\(\).*keyspace_reindex"):
@@ -141,6 +164,9 @@ def test_an_interrupted_move_is_resumed(monkeypatch: pytest.MonkeyPatch) -> None
         reindex(model)
     with pytest.raises(kv.ModelChanged):
         old.objects.create(x=1)
+    for use in (lambda: model.objects.get(pk=8), model(x=8).save):
+        with pytest.raises(kv.ModelChanged):
+            use()
     reindex(model)
     assert [each.pk for each in model.objects.all()] == [7, 8]
 
@@ -237,6 +263,13 @@ def test_none_is_kept_in_a_field_without_a_default() -> None:
     store(f.IntegerField(null=True), [None, 1])
     assert "keeping None in x of 1 object" in reindex(model := define(x=f.IntegerField(db_index=True)))
     assert [each.x for each in model.objects.order_by("x")] == [None, 1]
+
+
+def test_none_is_kept_in_a_blank_field_that_has_no_empty_text() -> None:
+    code = type("Code", (f.TextField,), {"empty_strings_allowed": False})
+    store(code(null=True), [None])
+    reindex(model := define(x=code(blank=True)))
+    assert model.objects.get().x is None
 
 
 def test_only_text_from_during_a_rollback_is_parsed() -> None:

@@ -102,3 +102,17 @@ def test_huge_results(expression: Any) -> None:
 def test_a_huge_integer_is_refused_by_its_field() -> None:
     with pytest.raises(kv.InvalidValue, match="not between"):
         Note.objects.update(rank=kv.F("rank") ** 5_000)
+
+
+def test_joined_text_has_a_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("django_keyspace.kv.queries.limits.LENGTH_MAX", 4)
+    assert Note.objects.update(text=db.Concat("text", "text")) == 4
+    with pytest.raises(kv.QueryError, match="cannot be computed"):
+        Note.objects.update(text=db.Concat("text", "text"))
+    assert set(Note.objects.values_list("text", flat=True)) == {"abab"}
+
+
+def test_combined_query_sets_have_a_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("django_keyspace.kv.queries.limits.PARTS_MAX", 30)
+    with pytest.raises(kv.QueryError, match="parts"):
+        list(nested(Note.objects.filter(rank=3), lambda notes: notes | Note.objects.filter(text="x"), 40))

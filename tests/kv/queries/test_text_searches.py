@@ -79,3 +79,17 @@ def test_a_search_that_overlaps_a_folded_character() -> None:
     model.objects.bulk_create(model(x=text) for text in ["Maße", "suﬃx", "İz", *"-" * 40])
     for part, key in (("mas", 1), ("SE", 1), ("asse", 1), ("uf", 2), ("fix", 2), ("ff", 2), ("i\u0307z", 3)):
         assert [each.pk for each in model.objects.filter(x__icontains=part)] == [key]
+
+
+@pytest.mark.parametrize(
+    ("field", "value", "part"),
+    [
+        (f.DateTimeField, "2024-02-29T12:30Z", "29 12:30"),
+        (f.UUIDField, "fedcba98-7654-3210-0000-000000000000", "9876"),
+        (f.IntegerField, 312, "12"),
+    ],
+)
+def test_a_search_in_a_field_that_is_not_stored_as_its_text(field: Any, value: Any, part: str) -> None:
+    model = define(x=field(null=True))
+    model.objects.bulk_create(model(x=each) for each in [None, value, *[None] * 40])
+    assert [each.pk for each in model.objects.filter(x__contains=part)] == [2]
