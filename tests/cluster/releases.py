@@ -40,7 +40,8 @@ NEXT = (
         "operations/__init__.py",
         "_OPERATIONS: Sequence[Operation] = (\n",
         "_OPERATIONS: Sequence[Operation] = (\n"
-        f'    _write("double", [_DATABASE, _KEY], _SMALL, "keep", "Double an integer.", since={NEXT_VERSION}),\n',
+        f'    _write("double", [_DATABASE, _KEY], _SMALL, "keep", "Double an integer.", since={NEXT_VERSION},\n'
+        '        changed_keys="named", deletes=False, outdates=False),\n',
     ),
     Change("store/writes/apply.py", "\nWRITES: Final[dict[str, Callable[..., Any]]] = {\n", _DOUBLE),
 )
