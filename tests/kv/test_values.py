@@ -247,6 +247,16 @@ def test_full_clean_asks_the_store_for_unique_values(alias: Place) -> None:
         Member(nick="bob", mail="ann@example.org").full_clean()
 
 
+def test_full_clean_finds_a_duplicate_of_any_value_but_none(define: Define) -> None:
+    model = define(
+        number=f.IntegerField(unique=True),
+        text=f.TextField(unique=True, blank=True),
+        nothing=f.IntegerField(unique=True, null=True, blank=True),
+    )
+    model.objects.create(number=0, text="", nothing=None)
+    assert errors_of(model(number=0, text="", nothing=None)) == {"number": ["unique"], "text": ["unique"]}
+
+
 @pytest.mark.skipif(IS_WINDOWS, reason="a store on Windows has shorter keys")
 def test_full_clean_accepts_the_longest_key_that_can_be_stored(define: Define) -> None:
     model = define(name=f.TextField(primary_key=True), text=f.TextField())
