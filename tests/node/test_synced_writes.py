@@ -203,7 +203,8 @@ def test_a_node_starts_on_a_failing_disk_and_is_critical_until_it_works(disk: Di
         assert check().out.startswith("CRITICAL: n1 cannot sync")
         assert after_a_power_cut(disk) == {"before": 1}
     await_condition(lambda: check().code == Health.OK, what="the node needs a write to notice that its disk works")
-    assert after_a_power_cut(disk) == {"before": 1, "during": 2}
+    # The check passes once the data is synced. The checkpoint follows a moment later, and no reply has promised it yet.
+    await_condition(lambda: after_a_power_cut(disk) == {"before": 1, "during": 2}, what="the checkpoint does not move")
 
 
 def test_other_programs_advise_a_default_node_after_a_failed_sync(
