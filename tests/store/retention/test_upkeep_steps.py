@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from django_keyspace.store import Store, maintenance
+from django_keyspace.store import store as store_module
+from django_keyspace.store.concurrency.locking import WriterLock
 from tests.store.clocks import Clocks
 from tests.store.helpers import page_rows, put, small_options, tiny_steps
 
@@ -53,6 +56,27 @@ def test_a_sweep_pauses_between_its_steps_until_nothing_is_due(expired_store: St
     expired_store._maintenance._sweep()
     assert records_at_pauses == list(range(len(KEYS) - 1, 0, -1))
     assert (count_records(expired_store), expired_store.counters.expired) == (0, len(KEYS))
+
+
+def test_a_sweep_pauses_for_as_long_as_it_held_the_lock(expired_store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    now_s = 0.0
+
+    def taking(duration_s: float, function: Callable[..., Any]) -> Callable[..., Any]:
+        def call_slowly(*arguments: Any, **options: Any) -> Any:
+            nonlocal now_s
+            now_s += duration_s
+            return function(*arguments, **options)
+
+        return call_slowly
+
+    monkeypatch.setattr(store_module, "monotonic", lambda: now_s)
+    monkeypatch.setattr(maintenance, "monotonic", lambda: now_s)
+    monkeypatch.setattr(WriterLock, "acquire", taking(2.0, WriterLock.acquire))
+    monkeypatch.setattr(store_module, "apply", taking(0.25, store_module.apply))
+    pauses_s = []
+    expired_store._maintenance.sleep = pauses_s.append
+    expired_store._maintenance._sweep()
+    assert min(pauses_s) == 0.25
 
 
 def test_a_sweep_ends_when_another_process_takes_over(expired_store: Store) -> None:
