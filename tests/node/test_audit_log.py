@@ -166,6 +166,26 @@ async def test_failed_logins_are_logged_on_each_port(node: RunningNode) -> None:
 
 
 @with_nodes
+@pytest.mark.parametrize("uses_tls", [False, True])
+async def test_a_client_that_finds_a_cluster_at_its_only_address_is_no_failed_login(
+    tmp_path: Path, uses_tls: bool
+) -> None:
+    files = Certificates(tmp_path)
+    node_tls = {"tls_ca": files.ca, **files.node_options()} if uses_tls else {}
+    client_tls = {"tls": {"ca": files.ca, "cert": files.cert, "key": files.key}} if uses_tls else {}
+    with running_cluster(secret=SECRET, **node_tls) as cluster:
+        # Each call needs its own address, or the second would already know that this is a cluster.
+        first, second, _ = cluster.nodes.values()
+        cache_of(first, secret=SECRET, **client_tls).set("city", "Rome")
+        assert await cache_of(second, secret=SECRET, **client_tls).aget("city") == "Rome"
+        for member in (first, second):
+            with pytest.raises(AuthenticationFailed):
+                cache_of(member, **client_tls).get("city")
+            await_line(member, "Failed login", "main", "has no secret")
+            assert member.errors().count("Failed login") == 1
+
+
+@with_nodes
 def test_a_missing_certificate_is_logged_on_each_port(tmp_path: Path) -> None:
     files = Certificates(tmp_path)
     ports = dict.fromkeys(("redis", "kyoto", "tyrant"), ANY_PORT)
