@@ -19,6 +19,7 @@ from django_keyspace.exceptions import (
 from tests.contract.faces import Face
 from tests.contract.records import about, wall_ms
 from tests.support.aliases import DATABASE
+from tests.support.waiting import await_condition
 
 pytestmark = pytest.mark.contract
 covers = pytest.mark.covers
@@ -284,7 +285,9 @@ def test_status_and_size(face: Face) -> None:
     assert after["counters"]["hits"] == before["counters"]["hits"] + 1
     assert after["counters"]["misses"] == before["counters"]["misses"] + 1
     assert after["outages"] == {}
-    assert face.size() == after["used_bytes"] > 50_000
+    assert after["used_bytes"] > 50_000
+    # The size can change between the two calls, while a node frees what an earlier test has deleted.
+    await_condition(lambda: face.size() == face.status()["used_bytes"], what="size() differs from the status")
 
 
 def upper_key(key: str, prefix: str, version: int) -> str:

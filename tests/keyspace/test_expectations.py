@@ -33,8 +33,9 @@ def fill(client: Client, given: Any) -> None:
 
 
 @pytest.mark.parametrize("row", EXPECTATIONS, ids=lambda row: row.name.replace(" ", "-"))
-def test_row(row: Row, client: Client) -> None:
+def test_row(row: Row, client: Client, place: Place) -> None:
     fill(client, row.given)
+    place.settle()  # some rows read from a follower
     result = client.result
     returned = row.call(client)
     assert returned == row.returns
