@@ -18,6 +18,7 @@ from django.core.signals import request_started
 from django.db import models as f
 
 from django_keyspace import kv, tags
+from django_keyspace._platform import IS_WINDOWS
 from django_keyspace.backend.outages import pending_deletes
 from django_keyspace.backend.outages.bypass import BypassEngine
 from django_keyspace.backend.per_request import serving
@@ -285,6 +286,7 @@ def test_aliases_on_a_node_that_has_not_answered_only_queue_the_invalidation(
 
 
 @pytest.mark.node
+@pytest.mark.skipif(IS_WINDOWS, reason="Windows cannot fork")
 @pytest.mark.parametrize("on_error", ["raise", "miss"])
 @pytest.mark.parametrize("server", ["neither", "parent", "child"])
 def test_a_child_that_has_served_no_request_invalidates_before_it_ends(
