@@ -53,11 +53,11 @@ class Face:
         return self.cache.last_read
 
     @contextlib.contextmanager
-    def block(self, kind: str) -> Iterator[Any]:
+    def block(self, kind: str, **options: Any) -> Iterator[Any]:
         """``with face.block("batch") as b``: a batch or an atomic block, entered and left by this face."""
         self._used.add(kind)
         self._settle()
-        block = getattr(self.cache, kind)()
+        block = getattr(self.cache, kind)(**options)
         with block:
             yield block
 
@@ -107,10 +107,10 @@ class AsyncFace(Face):
         return self._runner.run(collect())
 
     @contextlib.contextmanager
-    def block(self, kind: str) -> Iterator[Any]:
+    def block(self, kind: str, **options: Any) -> Iterator[Any]:
         self._used.add(kind)
         self._settle()
-        block: Batch = getattr(self.cache, kind)()
+        block: Batch = getattr(self.cache, kind)(**options)
         self._runner.run(block.__aenter__())
         try:
             yield block

@@ -25,7 +25,7 @@ covers = pytest.mark.covers
 @covers("batch")
 def test_a_batch_has_a_reply_per_call(face: Face) -> None:
     face.set("text", "x")
-    with face.block("batch") as b:
+    with face.block("batch", raise_on_error=False) as b:
         stored = b.set("n", 1, 60)
         number = b.incr("n", 4)
         missing = b.incr("missing")

@@ -169,7 +169,7 @@ def test_limits_and_wrong_arguments(face: Face) -> None:
 
 def test_blocks(face: Face) -> None:
     face.set("text", "x")
-    with face.block("batch") as block:
+    with face.block("batch", raise_on_error=False) as block:
         added, refused, rank = block.zadd("z", {"a": 1}), block.sadd("text", 1), block.zrank("z", "a", withscore=True)
     assert added.result == 1 and rank.result == [0, 1.0]
     with pytest.raises(WrongType):

@@ -159,7 +159,8 @@ class Run:
             async with block:
                 pass
 
-        block, is_async = getattr(self.cache, kind)(), self.random.random() < 0.4
+        block = self.cache.batch(raise_on_error=False) if kind == "batch" else self.cache.atomic()
+        is_async = self.random.random() < 0.4
         self.history.append(f"{'async ' * is_async}{kind} {calls}")
         for call in calls:
             call.on(block)

@@ -147,7 +147,7 @@ def call_on(target: Any, call: tuple[Any, ...]) -> Any:
 
 
 def send_block(cache: KeyspaceCache, kind: str, calls: list[tuple[Any, ...]]) -> list[Any]:
-    with getattr(cache, kind)() as block:
+    with cache.batch(raise_on_error=False) if kind == "batch" else cache.atomic() as block:
         for call in calls:
             call_on(block, call)
     return [outcome(getattr, reply, "result") for reply in block.replies]

@@ -20,6 +20,7 @@ from typing import Any, Concatenate, Final, ParamSpec, TypeVar
 
 from asgiref.sync import sync_to_async
 
+from django_keyspace.backend.direct_writes import refusing_writes, write_guards
 from django_keyspace.backend.sync_async.effects import needs_thread
 from django_keyspace.exceptions import CannotSerialize
 from django_keyspace.operations.steps import Steppable, Steps
@@ -44,21 +45,29 @@ def twins(
         ``(method, amethod)`` with the names, arguments and docstring of ``steps``.
     """
 
+    name = name or steps.__name__.removeprefix("_")
+    public_name = _PUBLIC_NAMES.get(name, name)
+
+    def guarded_steps(self: Self_, /, *args: P.args, **kwargs: P.kwargs) -> Steps[R]:
+        return refusing_writes(self, public_name, steps(self, *args, **kwargs), args, kwargs)
+
     def method(self: Self_, /, *args: P.args, **kwargs: P.kwargs) -> R:
-        return self._run(steps(self, *args, **kwargs))
+        make_steps = guarded_steps if write_guards() else steps
+        return self._run(make_steps(self, *args, **kwargs))
 
     async def amethod(self: Self_, /, *args: P.args, **kwargs: P.kwargs) -> R:
+        make_steps = guarded_steps if write_guards() else steps
         try:
-            return await self._arun(steps(self, *args, **kwargs))
+            return await self._arun(make_steps(self, *args, **kwargs))
         except CannotSerialize as error:
             if not needs_thread(error):
                 raise
         # Pickling the value queried the database (a lazy queryset), which is not allowed on an event loop's thread.
         # Values are encoded before the first operation, so nothing was sent yet: run that part again in a thread.
-        new_steps = steps(self, *args, **kwargs)
+        new_steps = make_steps(self, *args, **kwargs)
         return await self._arun_from(await sync_to_async(next)(new_steps), new_steps)
 
-    describe_twins(steps, name or steps.__name__.removeprefix("_"), method, amethod)
+    describe_twins(steps, name, method, amethod)
     return method, amethod
 
 

@@ -144,7 +144,7 @@ def test_blocks_take_the_items_before_an_unreadable_one(durable: KeyspaceCache) 
         for _ in range(3):
             block.lpop("jobs")
     assert (durable.get("taken"), durable.llen("jobs")) == (None, 5)
-    with durable.batch() as batch:
+    with durable.batch(raise_on_error=False) as batch:
         replies = [batch.lpop("jobs", 3), batch.lpop("jobs"), batch.lpop("jobs"), batch.lpop("jobs")]
     assert [reply.status.name for reply in replies] == ["FAILED", "SUCCESS", "SUCCESS", "FAILED"]
     assert [reply.result for reply in replies[1:3]] == [["first"], ["second"]]
@@ -152,7 +152,7 @@ def test_blocks_take_the_items_before_an_unreadable_one(durable: KeyspaceCache) 
 
 
 def test_a_block_pops_what_it_has_written(durable: KeyspaceCache) -> None:
-    with durable.atomic() as block:
+    with pytest.raises(WrongType, match="other calls have taken effect"), durable.atomic() as block:
         block.rpush("jobs", ["ours"])
         block.set("job", ["ours"])
         ours, theirs = [block.rpop("jobs"), block.pop("job")], block.lpop("jobs")

@@ -67,7 +67,7 @@ class Way(NamedTuple):
             if self.form == "blocking":
                 result = _applied(getattr(target or self.cache, call.method), call)
                 return Outcome(list(result) if inspect.isgenerator(result) else result, self.cache.last_status)
-            with getattr(self.cache, self.form)() as block:
+            with self._block() as block:
                 reply = _applied(getattr(block, call.method), call)
         except KeyspaceError as error:
             return Outcome(type(error), self.cache.last_status)
@@ -80,11 +80,15 @@ class Way(NamedTuple):
                 pending = _applied(getattr(target, f"a{call.method}"), call)
                 result = [item async for item in pending] if inspect.isasyncgen(pending) else await pending
                 return Outcome(result, self.cache.last_status)
-            async with getattr(self.cache, self.form.removeprefix("async "))() as block:
+            async with self._block() as block:
                 reply = _applied(getattr(block, call.method), call)
         except KeyspaceError as error:
             return Outcome(type(error), self.cache.last_status)
         return _outcome_of(reply)
+
+    def _block(self) -> Any:
+        """Return the way's block. A batch leaves its error to the reply, which also has the call's status."""
+        return self.cache.batch(raise_on_error=False) if self.form.endswith("batch") else self.cache.atomic()
 
     def _forget_status(self) -> None:
         """Keep the status of an earlier call from passing for that of the next."""
