@@ -1,4 +1,4 @@
-"""Returns a job to its queue if an outage has kept it from sending its next attempt.
+"""Returns a job to its queue if its soft time limit has ended its wait to send its next attempt.
 
 ``Task.retry`` turns a failed send into ``Reject(requeue=False)``, which deletes the job despite ``acks_late``.
 """
@@ -13,8 +13,7 @@ from typing import Any
 from celery.exceptions import Reject, SoftTimeLimitExceeded
 from celery.signals import task_postrun
 
-from django_keyspace.backend.celery_writes import alias_in_url, store_failure
-from django_keyspace.exceptions import NoSpace
+from django_keyspace.backend.celery_writes import alias_in_url
 
 logger = logging.getLogger("django_keyspace.backend")
 
@@ -26,7 +25,7 @@ def watch() -> None:
 
 
 def _requeue_if_unsent(task: Any = None, task_id: str = "", retval: object = None, **details: object) -> None:
-    """After a task has run, requeue its job if it has ``acks_late``, and an outage of this broker failed its retry."""
+    """After a task has run, requeue its job if it has ``acks_late``, and its retry timed out on this broker."""
     if not isinstance(retval, Reject):
         return
     if not task.acks_late:
@@ -35,21 +34,12 @@ def _requeue_if_unsent(task: Any = None, task_id: str = "", retval: object = Non
         return
     if alias_in_url(task.app.conf.broker_write_url) is None:  # a process may have several apps
         return
-    if not _is_due_to_outage(retval.reason):
+    if not isinstance(retval.reason, SoftTimeLimitExceeded):
         return
     retval.requeue = True  # the worker reads this exception after the signal
     logger.warning(
         "The task %s[%s] could not send its retry, and will run again: %r", task.name, task_id, retval.reason
     )
-
-
-def _is_due_to_outage(send_error: object) -> bool:
-    if isinstance(send_error, SoftTimeLimitExceeded):  # the limit has ended the wait for the store
-        return True
-    failure = store_failure(send_error)
-    if isinstance(failure, NoSpace):  # in a full store, the job would run again and again
-        return False
-    return failure is not None
 
 
 def _is_raised_by_retry(rejection: BaseException) -> bool:

@@ -9,7 +9,7 @@ from typing import Final
 from django.conf import settings
 from django.core.checks import CheckMessage, Warning
 
-from django_keyspace.backend.celery_writes import EVICTABLE_RESULTS, EVICTABLE_RESULTS_REMEDY
+from django_keyspace.backend.celery_writes import EVICTABLE_RESULTS, EVICTABLE_RESULTS_REMEDY, results_alias
 from django_keyspace.backend.config.options import Config
 
 _BROKER_VARIABLES: Final = ("CELERY_BROKER_URL", "CELERY_BROKER_READ_URL", "CELERY_BROKER_WRITE_URL")
@@ -77,9 +77,13 @@ def _uses_our_broker() -> bool:
 
 def _results_alias() -> str | None:
     """Return the alias that holds Celery's results, or None if they are not kept in a cache."""
-    if not _setting("CELERY_RESULT_BACKEND").startswith(("django_keyspace.celery_results", "django-cache")):
-        return None
-    return _setting("CELERY_CACHE_BACKEND") or "default"
+    backend = _setting("CELERY_RESULT_BACKEND")
+    named_alias = _setting("CELERY_CACHE_BACKEND")
+    if backend.startswith("django_keyspace.celery_results"):
+        return results_alias(named_alias, _setting("CELERY_BROKER_WRITE_URL") or _setting("CELERY_BROKER_URL"))
+    if backend.startswith("django-cache"):
+        return named_alias or "default"
+    return None
 
 
 def _setting(name: str) -> str:

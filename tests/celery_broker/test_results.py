@@ -353,7 +353,7 @@ def test_a_chord_rewrites_its_group_only_to_keep_it_from_expiring(app: Any, expi
     assert caches["jobs"].ttl(key) >= expires if expires else caches["jobs"].ttl(key) is None
 
 
-@pytest.mark.parametrize(("alias", "warnings"), [(None, 1), ("jobs", 0)])
+@pytest.mark.parametrize(("alias", "warnings"), [(None, 0), ("default", 1), ("jobs", 0)])
 def test_evictable_results_are_reported(
     app: Any, settings: Any, store_folder: Path, caplog: pytest.LogCaptureFixture, alias: str | None, warnings: int
 ) -> None:
@@ -363,11 +363,12 @@ def test_evictable_results_are_reported(
     pages = {"BACKEND": "django_keyspace.backend.KeyspaceCache", "LOCATION": store_folder / "pages"}
     settings.CACHES = {**settings.CACHES, "default": pages}
     settings.CELERY_RESULT_BACKEND = app.conf.result_backend
+    settings.CELERY_BROKER_URL = app.conf.broker_url
     settings.CELERY_CACHE_BACKEND = app.conf.cache_backend = alias
     for task in "ab":
         app.backend.mark_as_done(task, 1)
-    assert caches[alias or "default"].has_key("celery-task-meta-a")
+    assert caches[alias or "jobs"].has_key("celery-task-meta-a")
     assert caplog.text.count("CELERY_CACHE_BACKEND") == warnings
     assert [message.id for message in check_aliases()].count("keyspace.W025") == warnings
-    settings.CELERY_RESULT_BACKEND = "django-cache"
-    assert [message.id for message in check_aliases()].count("keyspace.W025") == warnings
+    settings.CELERY_RESULT_BACKEND = "django-cache"  # which falls back to the default alias
+    assert [message.id for message in check_aliases()].count("keyspace.W025") == (alias != "jobs")

@@ -215,33 +215,36 @@ def node(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
 @pytest.mark.parametrize(
     "pool", ["prefork", *(pytest.param(pool, marks=pytest.mark.exhaustive) for pool in ("threads", "solo"))]
 )
-def test_a_job_whose_retry_was_not_sent_runs_again(node: Any, make_site: Callable[..., Site], pool: str) -> None:
+def test_a_retry_is_sent_after_an_outage(node: Any, make_site: Callable[..., Site], pool: str) -> None:
     site = make_site(node.location)
     site.app.tasks["retry_when_told"].delay()
     site.start_worker(f"--pool={pool}", "--without-mingle", "--without-gossip")
     site.await_start("first")
     node.stop()
     (site.folder / "retry").touch()
-    site.await_start("retried")
+    site.await_warning("waits for the store")
     node.start()
     site.await_start("again")
     site.await_empty_broker()
-    assert site.starts() == ["first", "retried", "again"]
+    assert sorted(site.starts()) == ["again", "first", "retried"]
 
 
 @pytest.mark.node
 @pytest.mark.exhaustive
-def test_a_job_that_ends_in_an_outage_leaves_the_thread_pool(node: Any, make_site: Callable[..., Site]) -> None:
+def test_a_chain_continues_after_an_outage(node: Any, make_site: Callable[..., Site]) -> None:
     site = make_site(node.location)
-    site.app.tasks["answer"].delay("ending", "down")
+    answer = site.app.tasks["answer"]
+    result = (answer.si("ending", "down") | answer.si("next")).delay()
     site.start_worker("--pool=threads", "--without-mingle", "--without-gossip")
     site.await_start("ending")
     node.stop()
     (site.folder / "down").touch()
-    site.await_warning("The state FAILURE")
+    site.await_warning("waits for the store")
     node.start()
+    site.await_start("next")
     site.await_empty_broker()
-    assert site.starts() == ["ending"]
+    assert site.starts() == ["ending", "next"]
+    assert [result.parent.get(WAIT_S), result.get(WAIT_S)] == ["ending", "next"]
 
 
 @pytest.mark.node
@@ -256,7 +259,7 @@ def test_discarding_a_job_in_an_outage_repeats_no_other(node: Any, make_site: Ca
     assert site.app.control.revoke(unwanted.id, destination=["w0@test"], reply=True, timeout=WAIT_S)
     node.stop()
     (site.folder / "down").touch()
-    site.await_warning("The state REVOKED")
+    site.await_warning("waits for the store")
     node.start()
     site.note.delay("later")
     site.await_start("later")
