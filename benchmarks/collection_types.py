@@ -69,7 +69,7 @@ def main() -> None:
     sizes = (100, int(100_000 * share))
     os.sched_setaffinity(0, {max(os.sched_getaffinity(0))})
     with Workspace() as workspace, peers.running(names, workspace) as running:
-        ours = {"BACKEND": "django_keyspace.backend.DjangoRedisCache"}
+        ours = {"BACKEND": "django_keyspace.backend.DjangoRedisCache", "OPTIONS": {"evictable": True}}
         settings = {name: peer.settings | ({} if name == "redis" else ours) for name, peer in running.items()}
         configure(settings, workspace.path / "unused.sqlite3")
         clients = {id(caches[name]): caches[name].client.get_client() for name in names}

@@ -42,7 +42,7 @@ def measure(port: int, requests: int, pipeline: int) -> dict[str, float]:
 def run(rounds: int, requests: int) -> dict[str, Figures]:
     """Return requests per second by server, command and depth of the pipeline: one figure for each round."""
     figures: dict[str, Figures] = {"node": defaultdict(list), "redis": defaultdict(list)}
-    with Workspace() as workspace, running_node(redis="127.0.0.1:0") as node:
+    with Workspace() as workspace, running_node(redis="127.0.0.1:0", redis_evictable=True) as node:
         port = node.facts["redis"].rpartition(":")[2].partition("/")[0]
         ports = {"node": int(port), "redis": redis_server(workspace, "redis").port}
         for number in range(rounds):

@@ -116,7 +116,7 @@ class NodeConfig:
     log: EtcdAddress | None = None
     etcd: EtcdOptions = field(default_factory=EtcdOptions)
     shared_snapshots: str | None = None
-    redis_evictable: bool = True
+    redis_evictable: bool = False
 
     def __post_init__(self) -> None:
         """Raise :class:`ConfigurationError` if a setting is invalid, or would expose the data to other hosts."""

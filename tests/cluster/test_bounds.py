@@ -133,7 +133,7 @@ def test_pipelined_unions_stop_at_max_bytes() -> None:
 def test_copies_and_sorts_stop_at_max_bytes() -> None:
     members = [Random(number).randbytes(30_000).decode("latin-1") for number in range(30)]
     with (
-        running_node(redis="127.0.0.1:0", max_bytes=8 * MIB) as node,
+        running_node(redis="127.0.0.1:0", redis_evictable=True, max_bytes=8 * MIB) as node,
         contextlib.closing(Client(create_connection(address_of(node)))) as client,
     ):
         resource.prlimit(node.pid, resource.RLIMIT_DATA, (2 * DATA_BYTES_MAX, 2 * DATA_BYTES_MAX))

@@ -317,7 +317,7 @@ def test_a_second_import_says_what_it_replaces(site: Site) -> None:
     site.switch()
     assert "Would import 13" in site.run("--dry-run") and not (site.folder / "default").exists()
     first = site.run()
-    assert "Replaced" not in first and "Changed" not in first and "--non-evictable" in first
+    assert "Replaced" not in first and "Changed" not in first and "--non-evictable" not in first
     assert cache.incr("number") == 8 and cache.client.get_client().hincrby("cart:7", "pear") == 3
     cache.delete("off")
     misses = cache.status()["misses"]

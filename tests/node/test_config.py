@@ -206,7 +206,7 @@ def configured(flags: list[str], defaults: dict[str, Any] | None = None, **envir
 
 
 def test_a_boolean_flag() -> None:
-    assert configured([]).redis_evictable and not configured([], {"REDIS_EVICTABLE": False}).redis_evictable
+    assert not configured([]).redis_evictable and configured([], {"REDIS_EVICTABLE": True}).redis_evictable
     assert configured(["--redis-evictable", "True"], {"REDIS_EVICTABLE": False}).redis_evictable
     with pytest.raises(ConfigurationError, match="one of true, false"):
         configured([], {"REDIS_EVICTABLE": "never"})

@@ -94,7 +94,7 @@ def test_cas_are_compared_by_their_certificates(tmp_path: Path) -> None:
 
 def test_redis_evictable_counts_only_with_a_redis_port() -> None:
     assert "redis_evictable" not in shared_values(PLAIN, [], {})
-    assert shared_values(replace(PLAIN, redis=("127.0.0.1", 0)), [], {})["redis_evictable"] == "true"
+    assert shared_values(replace(PLAIN, redis=("127.0.0.1", 0)), [], {})["redis_evictable"] == "false"
 
 
 @pytest.mark.parametrize(("module", "left"), [("lupa", "search"), ("re2", "lua"), ("rapidfuzz", "lua")])

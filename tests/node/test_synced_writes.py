@@ -313,9 +313,3 @@ def test_a_node_that_reports_failed_syncs_does_not_count_as_silent(disk: Disk) -
         for _ in range(6):
             with pytest.raises(UnknownOutcome, match="could not sync"):
                 asyncio.run(records.aset("session", 2))
-
-
-@pytest.mark.parametrize(("durability", "is_warned"), [("interval", True), ("commit", False)])
-def test_durable_keys_behind_the_redis_port_still_need_the_flag(durability: str, is_warned: bool) -> None:
-    with running_node(redis="127.0.0.1:0", redis_evictable="false", durability=durability) as node:
-        assert ("use --durability commit" in node.errors()) is is_warned

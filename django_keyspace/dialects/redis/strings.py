@@ -36,7 +36,15 @@ from django_keyspace.operations import DEADLINE_MS_MAX, INT64_MAX, INT64_MIN, KE
 from django_keyspace.operations.steps import Steps
 from django_keyspace.store.collections.words import add_floats, float_text
 from django_keyspace.store.concurrency.switch_interval import with_short_interval
-from django_keyspace.store.records.record import COLLECTION_TYPES, TYPE_AT, Flag, unchanged, unpack_header
+from django_keyspace.store.records.record import (
+    COLLECTION_TYPES,
+    REDIS_KEY,
+    TYPE_AT,
+    Flag,
+    is_redis_key,
+    unchanged,
+    unpack_header,
+)
 
 _EXPIRY_OPTIONS: Final = frozenset({b"EX", b"PX", b"EXAT", b"PXAT"})
 
@@ -208,6 +216,8 @@ def _with_inherited_flags(context: Context, record: bytes | None, value: Value) 
     if record is None:
         return value_type, context.flags, payload
     _, old_flags, *_ = unpack_header(record)
+    if is_redis_key(record):
+        return value_type, REDIS_KEY, payload
     return value_type, old_flags & (EVICTABLE | int(Flag.LEASE)), payload
 
 

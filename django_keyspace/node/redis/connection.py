@@ -26,6 +26,7 @@ from django_keyspace.node.server.interfaces import Service
 from django_keyspace.node.server.output_memory import OUTPUT_BYTES_HIGH
 from django_keyspace.operations.steps import Steps
 from django_keyspace.protocol.frames import ClientHello
+from django_keyspace.store.records.record import REDIS_KEY
 
 _OVERLAPPING: Final = ("read", "write")
 """Kinds of commands that may be in flight together with others of the same kind."""
@@ -182,7 +183,7 @@ class RedisConnection(BaseConnection):
 
 
 def redis_factory(
-    service: Service, loop: asyncio.AbstractEventLoop, *, evictable: bool = True
+    service: Service, loop: asyncio.AbstractEventLoop, *, evictable: bool = False
 ) -> Callable[[], RedisConnection]:
     """Return the protocol factory of a Redis listener."""
-    return partial(RedisConnection, service, Listener(service), loop, EVICTABLE if evictable else 0)
+    return partial(RedisConnection, service, Listener(service), loop, EVICTABLE if evictable else REDIS_KEY)

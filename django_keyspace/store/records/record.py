@@ -97,10 +97,18 @@ class Flag(IntFlag):
     LEASE = 32
     """A lock that is held until its deadline: never chosen for eviction, but deleted by ``clear`` as evictable ones are."""
     AUTOMATIC = 64
-    """With ``COMPRESSED``: compression was automatic, so ``cache.length`` ignores it. 0.1.0 ignores this flag."""
+    """With ``COMPRESSED``: compression was automatic, so ``cache.length`` ignores it. See also ``REDIS_KEY``."""
     PAGED = 128
     """The record has pages or pieces, which are deleted with it: see ``store/collections/pages.py``."""
 
+
+REDIS_KEY: Final = int(Flag.AUTOMATIC)
+"""The flags of a non-evictable record that a Redis client has created, so that ``DjangoRedisCache.clear`` can find it.
+
+No bit is free, but every release ignores this one without ``COMPRESSED``. Releases before 0.19.0 drop it from a
+collection that they change, so applying a write must never depend on it.
+"""
+_REDIS_KEY_MASK: Final = int(Flag.AUTOMATIC | Flag.COMPRESSED | Flag.EVICTABLE)
 
 META_KEY: Final = b"\0keyspace"
 """Key of the meta record in the unnamed database: see ``environment.Meta``."""
@@ -148,6 +156,11 @@ def unchanged(key: bytes, record: bytes | None) -> tuple[Any, ...]:
     Writing under this condition makes a read-modify-write of several operations atomic.
     """
     return ("absent", key) if record is None else ("revision", key, revision_of(record)[0])
+
+
+def is_redis_key(record: bytes) -> bool:
+    """Return whether a record has the mark :data:`REDIS_KEY`."""
+    return record[FLAGS_AT] & _REDIS_KEY_MASK == REDIS_KEY
 
 
 def is_signed(record: bytes) -> bool:

@@ -14,7 +14,7 @@ from django.core.cache import caches
 from django.test import override_settings
 from django_redis import get_redis_connection
 
-from django_keyspace.backend import DjangoRedisCache
+from django_keyspace.backend import DjangoRedisCache, KeyspaceCache
 from django_keyspace.backend.django_redis import connection
 from django_keyspace.exceptions import NotSupported
 
@@ -36,25 +36,6 @@ def test_get_redis_connection(store_folder):
         assert type(client) is redis.Redis and client.ping()
         assert pool.submit(get_redis_connection).result() is client
         assert client.info()["redis_mode"] == "standalone"
-
-
-@pytest.mark.parametrize("options", [{}, {"evictable": True}, {"evictable": False}, {"EVICTABLE": True}])
-def test_the_first_write_warns_unless_eviction_was_chosen(options, store_folder, caplog):
-    cache = DjangoRedisCache(store_folder, {"OPTIONS": options})
-    client = cache.client.get_client()
-    cache.set("page", 1), cache.sadd("tags", 1), cache.lock("job").acquire()
-    (
-        client.get("a"),
-        client.pipeline().get("a").execute(),
-        client.pipeline(transaction=False).get("a").get("b").execute(),
-    )
-    assert not caplog.messages
-    client.pipeline().get("a").rpush("queue", 1).execute()
-    assert len(caplog.messages) == (not options)
-    client.connection_pool.reset()
-    client.set("a", 1)
-    assert len(caplog.messages) == (not options)
-    assert all("'evictable': False" in text and "'evictable': True" in text for text in caplog.messages)
 
 
 def test_each_command_of_a_pipeline_has_its_own_result(client):
@@ -210,8 +191,10 @@ def test_records_are_as_evictable_as_the_alias(make_cache, evictable):
     client.pipeline().set("f", 1).execute()
     client.setrange("g", 1, "x")
     client.eval("redis.call('SET', 'h', 1)", 0)
-    cache.clear()
+    KeyspaceCache.clear(cache)  # deletes only evictable records
     assert client.dbsize() == (0 if evictable else 8)
+    cache.clear()
+    assert client.dbsize() == 0
 
 
 def test_decode_responses(make_cache):

@@ -54,9 +54,9 @@ def say(node: RunningNode, data: bytes) -> bytes:
 
 
 @pytest.mark.slow
-def test_a_port_whose_keys_are_not_evictable() -> None:
+def test_the_keys_of_the_port_are_not_evictable() -> None:
     with (
-        running_node(redis="127.0.0.1:0", redis_evictable=False, max_bytes=2**21) as node,
+        running_node(redis="127.0.0.1:0", max_bytes=2**21) as node,
         redis.Redis.from_url(node.facts["redis"], protocol=2) as client,
     ):
         client.set("setting", 1), client.rpush("queue", 1), client.incrbyfloat("sum", 0.5), client.append("log", "a")
@@ -212,7 +212,7 @@ def test_pcall_does_not_hide_an_unsupported_command(client: Any) -> None:
 @pytest.mark.slow
 def test_transactions_and_scripts_evict_in_a_full_store() -> None:
     with (
-        running_node(redis="127.0.0.1:0", max_bytes=2**21) as node,
+        running_node(redis="127.0.0.1:0", redis_evictable=True, max_bytes=2**21) as node,
         redis.Redis.from_url(node.facts["redis"]) as client,
     ):
         for number in range(100):
