@@ -13,11 +13,10 @@ from django.db import NotSupportedError
 
 from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace._utils.real_dates import REAL
-from django_keyspace.kv.field_hooks import CONNECTION, overrides
+from django_keyspace.kv.field_hooks import CONNECTION
 from django_keyspace.kv.fields import STOCK_PLANS, FieldPlan, column_kind
 from django_keyspace.kv.queries.terms import Json
 
-_SQL_HOOKS: Final = ("get_placeholder", "get_placeholder_sql", "select_format")
 _SAMPLES: Final[dict[type, object]] = {
     str: "1",
     bytes: b"1",
@@ -33,10 +32,6 @@ _SAMPLES: Final[dict[type, object]] = {
 
 def field_problem(plan: FieldPlan) -> str | None:
     """Return the reason why a field does not work as it does in a table, or None."""
-    for hook in _SQL_HOOKS:
-        # ArrayField's placeholder only names the column's type.
-        if overrides(plan.field, hook) and not getattr(plan.field, hook).__module__.startswith("django."):
-            return f"its {hook}() makes SQL, which is never run"
     # Only a field with its own conversions can depend on a database.
     if not plan.is_custom:
         return None

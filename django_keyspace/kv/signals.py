@@ -1,4 +1,6 @@
-"""Signals of models. They are not Django's own, whose receivers expect models with tables.
+"""Signals of models. Each also calls the receivers of Django's signal that name the model as their sender.
+
+Django's receivers without a sender expect models with tables, and are never called.
 
 ``pre_save(sender, instance, raw, using, update_fields)``, ``post_save(..., created)``, ``pre_delete(sender, instance, using)``
 and ``post_delete``. The sender is the model's class. Async methods await async receivers.
@@ -8,10 +10,11 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from asgiref.sync import async_to_sync, sync_to_async
 from django.db.models import signals as orm_signals
 from django.dispatch import Signal
 
-from django_keyspace.kv.django_internals import own_receivers
+from django_keyspace.kv.django_internals import receivers_of_sender
 from django_keyspace.kv.registry import get_model
 
 
@@ -35,40 +38,52 @@ def _model_of(sender: object) -> object:
     return get_model(sender) if isinstance(sender, str) else sender
 
 
-pre_save: Final = ModelSignal()
+class RelayedSignal(ModelSignal):
+    """A signal that stands in for one of Django's. A receiver that is connected to both is called once."""
+
+    def __init__(self, orm_signal: Signal) -> None:
+        super().__init__()
+        self._orm_signal = orm_signal
+
+    def has_listeners(self, sender: Any = None) -> bool:
+        """Return True if either signal has a receiver for the model."""
+        return super().has_listeners(sender) or any(receivers_of_sender(self._orm_signal, sender))
+
+    def send(self, sender: Any, **named: Any) -> list[tuple[Any, Any]]:
+        """Call the receivers, and then those of Django's signal."""
+        responses = super().send(sender, **named)
+        sync_receivers, async_receivers = self._orm_receivers(sender)
+        for receiver in [*sync_receivers, *map(async_to_sync, async_receivers)]:
+            responses.append((receiver, receiver(signal=self._orm_signal, sender=sender, **named)))
+        return responses
+
+    async def asend(self, sender: Any, **named: Any) -> list[tuple[Any, Any]]:
+        """Async version of :meth:`send`."""
+        responses = await super().asend(sender, **named)
+        sync_receivers, async_receivers = self._orm_receivers(sender)
+        for receiver in [*map(sync_to_async, sync_receivers), *async_receivers]:
+            responses.append((receiver, await receiver(signal=self._orm_signal, sender=sender, **named)))
+        return responses
+
+    def _has_async_receivers(self, sender: type) -> bool:
+        _, async_receivers = self._orm_receivers(sender)
+        return bool(async_receivers) or super()._has_async_receivers(sender)
+
+    def _orm_receivers(self, sender: type) -> tuple[list[Any], list[Any]]:
+        """Return the sync and the async receivers that only Django's signal has for a model."""
+        return receivers_of_sender(self._orm_signal, sender, unless_connected_to=self)
+
+
+pre_save: Final = RelayedSignal(orm_signals.pre_save)
 """Sent before an object is saved, with the arguments of Django's signal."""
-post_save: Final = ModelSignal()
+post_save: Final = RelayedSignal(orm_signals.post_save)
 """Sent after an object is saved, with the arguments of Django's signal."""
-pre_delete: Final = ModelSignal()
+pre_delete: Final = RelayedSignal(orm_signals.pre_delete)
 """Sent before an object is deleted, with the arguments of Django's signal."""
-post_delete: Final = ModelSignal()
+post_delete: Final = RelayedSignal(orm_signals.post_delete)
 """Sent after an object is deleted, with the arguments of Django's signal."""
 outcome_unknown: Final = ModelSignal()
 """Internal. Sent in place of ``post_save`` or ``post_delete`` if the write may or may not have been applied.
 
 The further argument ``error`` is the ``UnknownOutcome``.
 """
-
-BY_NAME: Final = {"pre_save": pre_save, "post_save": post_save, "pre_delete": pre_delete, "post_delete": post_delete}
-UNSENT_ID: Final = "keyspace.W112"
-
-
-def unsent(name: str, model: Any) -> tuple[str, str] | None:
-    """Return a message and a hint if a receiver waits for Django's signal of this name, and not for ours.
-
-    Key-value models never send Django's signal, so that receiver would not be called. Returns None if there is none.
-    """
-    for receiver in own_receivers(getattr(orm_signals, name), model):
-        if _unwrap_receiver(receiver) not in map(_unwrap_receiver, own_receivers(BY_NAME[name], model)):
-            path = (
-                f"{receiver.__module__}.{getattr(_unwrap_receiver(receiver), '__qualname__', type(receiver).__name__)}"
-            )
-            return (
-                f"{model._meta.label} never sends django.db.models.signals.{name}, but {path} waits for it.",
-                f"Connect the receiver to kv.{name}, with sender={model.__name__}.",
-            )
-    return None
-
-
-def _unwrap_receiver(receiver: object) -> object:
-    return getattr(receiver, "awaitable", receiver)  # async receivers come wrapped

@@ -348,7 +348,7 @@ def test_lists_are_read_as_by_loaddata(written: Any, indent: int | None, monkeyp
 
 def test_fields_that_the_model_does_not_have(written: Any) -> None:
     old = {"model": "samples.note", "pk": 1, "fields": {"text": "a", "rank": 1, "fax": "1", "text2": "2"}}
-    assert load(written(old, old | {"pk": 2})) == (
+    assert load(written(old, old | {"pk": 2}), ignorenonexistent=True) == (
         "Loaded 2 objects.\nLeft out samples.Note.fax of 2 objects: the model has no such field.\n"
         "Left out samples.Note.text2 of 2 objects: the model has no such field.\n"
     )

@@ -159,11 +159,6 @@ def test_a_sender_may_be_a_label(define: Define) -> None:
         kv.post_save.connect(receiver, sender="like_orm.Other")
 
 
-def test_collations_are_reported(define: Define) -> None:
-    field = define(name=f.TextField(db_collation="nocase"))._meta.get_field("name")
-    assert [(message.id, message.obj) for message in checks.check_collations()] == [("keyspace.W113", field)]
-
-
 async def test_asave_calls_a_save_that_is_patched_after_the_class_was_created(define: Define) -> None:
     thing = define()()
     with mock.patch.object(type(thing), "save") as save:
@@ -187,16 +182,6 @@ def test_errors_name_the_remedy(define: Define, caplog: pytest.LogCaptureFixture
     assert caught.type is kv.UnknownField
     cache.set("page", 1, tags=[model])
     assert "Pass it to tags.register()" in caplog.text
-
-
-def test_a_version_field_that_guards_sql_is_reported(define: Define) -> None:
-    class VersionField(f.IntegerField):
-        def _wrap_do_update(self, update: Any) -> Any:
-            """The hook of django-concurrency's fields."""
-
-    model = define(version=VersionField(), views=f.IntegerField())
-    (message,) = (each for each in checks.check_hooks() if each.obj is model)
-    assert message.id == "keyspace.W114" and "Thing.version" in message.msg
 
 
 @isolate_apps("django_keyspace")

@@ -15,7 +15,7 @@ import pytest
 from django.core.exceptions import ValidationError
 from django.core.management import CommandError, call_command
 from django.db import models as f
-from django.db.models import Count, F, Max, Q, Sum, signals
+from django.db.models import Count, F, Max, Q, Sum
 from django.db.models.functions import MD5, Lower, Now
 from django.template import Context, Engine
 
@@ -218,7 +218,7 @@ def test_an_object_that_stops_matching_is_not_deleted(monkeypatch: pytest.Monkey
 
 
 def test_retries_are_bounded(monkeypatch: pytest.MonkeyPatch, settings: Any) -> None:
-    settings.CACHES = {"default": settings.CACHES["default"] | {"OPTIONS": {"timeout_ms": 1_000}}}
+    settings.CACHES = {"default": settings.CACHES["default"] | {"OPTIONS": {"model_prefix": "", "timeout_ms": 1_000}}}
     note = Note.objects.create()
     interfere(monkeypatch, 10**9)
     with pytest.raises(kv.Conflict, match="attempts"):
@@ -283,24 +283,31 @@ class ValidatingCache(KeyspaceCache):
         ({"KEY_FUNCTION": lambda key, prefix, version: f"acme:{key}"}, "KEY_FUNCTION"),
         ({"BACKEND": f"{__name__}.TenantCache"}, "make_key"),
         ({"BACKEND": f"{__name__}.ValidatingTenantCache"}, "make_and_validate_key"),
+        ({"KEY_PREFIX": "north"}, "KEY_PREFIX"),
+        ({"BACKEND": "django_keyspace.backend.DjangoRedisCache"}, None),
         ({"BACKEND": f"{__name__}.ValidatingCache"}, None),
         ({"KEY_FUNCTION": "django.core.cache.backends.base.default_key_func"}, None),
     ],
 )
-def test_tenants_that_share_objects_are_reported(settings: Any, entry: dict[str, Any], named: str | None) -> None:
-    plain = settings.CACHES["default"]
+def test_sites_that_would_share_objects_are_refused(settings: Any, entry: dict[str, Any], named: str | None) -> None:
+    plain = settings.CACHES["default"] | {"KEY_PREFIX": "", "OPTIONS": {}}
     settings.CACHES = {"default": plain, "pages": plain | entry}
-    assert checks.check_key_functions() == []
+    assert checks.check_model_prefixes() == []
+    Person.objects.create(name="a", email="a")
 
     settings.CACHES = {"default": plain | entry}
-    messages = checks.check_key_functions()
+    messages = checks.check_model_prefixes()
     if named is None:
         assert messages == []
     else:
-        (warning,) = messages
-        assert warning.id == "keyspace.W117"
-        assert named in warning.msg
-        assert "tenant field" in warning.hint
+        (error,) = messages
+        assert error.id == "keyspace.E106" and named in error.msg
+        assert ("tenant field" in error.hint) is (named != "KEY_PREFIX")
+        with pytest.raises(ConfigurationError, match=f"{named}.*model_prefix"):
+            Person.objects.count()
+
+    settings.CACHES = {"default": plain | entry | {"OPTIONS": {"model_prefix": ""}}}
+    assert Person.objects.count() == 1 and checks.check_model_prefixes() == []
 
 
 def test_a_composite_primary_key_is_pointed_to_meta_key() -> None:
@@ -317,27 +324,18 @@ def test_a_composite_primary_key_is_pointed_to_meta_key() -> None:
 
 def test_a_model_prefix_separates_sites(settings: Any) -> None:
     live = settings.CACHES["default"] | {"KEY_PREFIX": "", "OPTIONS": {}}
-    settings.CACHES = {"default": live, "staging": live | {"KEY_PREFIX": "staging"}}
-    assert [message.id for message in checks.check_key_prefixes()] == ["keyspace.W110"]
     settings.CACHES = {"default": live, "staging": live | {"KEY_PREFIX": "staging", "OPTIONS": {"model_prefix": "s"}}}
     for alias in settings.CACHES:
         Person.objects.using(alias).create(name="a", email="a")
         call_command("keyspace_reindex", "samples.Person", all=True, using=alias, verbosity=0, stdout=io.StringIO())
     assert Person.objects.using("staging").filter(email="a").delete()[0] == 1
-    assert Person.objects.get(email="a").name == "a" and checks.check_key_prefixes() == []
-
-
-def test_receivers_of_djangos_signals_are_reported() -> None:
-    def receiver(**sent: Any) -> None: ...
-
-    signals.post_save.connect(receiver, Token)
-    found = checks.check_receivers()
-    signals.post_save.disconnect(receiver, Token)
-    assert [(message.id, message.obj) for message in found] == [("keyspace.W112", Token)]
+    assert Person.objects.get(email="a").name == "a"
 
 
 def test_many_objects_can_be_deleted_from_a_full_store(settings: Any) -> None:
-    settings.CACHES = {"default": settings.CACHES["default"] | {"OPTIONS": {"max_bytes": 1_000_000}}}
+    settings.CACHES = {
+        "default": settings.CACHES["default"] | {"OPTIONS": {"model_prefix": "", "max_bytes": 1_000_000}}
+    }
     with pytest.raises(NoSpace):
         for start in range(0, 100_000, 100):
             Player.objects.bulk_create(Player(name=n, score=n, team=0, active=True) for n in range(start, start + 100))

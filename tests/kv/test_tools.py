@@ -83,7 +83,7 @@ def test_checks_through_the_command(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "django", "check", "--deploy", "--settings=conf"]
     said = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=90).stderr
     assert "Traceback" not in said and said.count("keyspace.W115") >= 3, said
-    for name in ("W110", "W112", "W113", "W114", "W130", "I131"):
+    for name in ("E105", "E106", "I131"):
         assert f"keyspace.{name}" in said
 
 

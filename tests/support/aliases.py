@@ -17,7 +17,7 @@ BOTH_KINDS = {"defaults": {}, "awkward": {**KEY_SETTINGS, "OPTIONS": {"database"
 
 def alias_params(**options: Any) -> dict[str, Any]:
     """Return the settings of such an alias, apart from its backend and location."""
-    return {**KEY_SETTINGS, "OPTIONS": {"database": DATABASE, **options}}
+    return {**KEY_SETTINGS, "OPTIONS": {"database": DATABASE, "model_prefix": "", **options}}
 
 
 def full_key(key: str) -> str:

@@ -206,9 +206,9 @@ class Loader:
             return False
         unexpired = [item for _, item in queued if not item.has_expired]
         # Noted beforehand, because _store_block() may assign automatic ids even if it then fails.
-        without_id = {entry.number for entry, item in queued if not item.obj._is_pk_set()}
+        without_id = {entry.number for entry, item in queued if not item.obj._is_pk_set() and not item.has_natural_key}
         stored_count = self._store_block(unexpired) if unexpired else 0
-        # None means that the block failed, or that the model has save signals, which a bulk write would not send.
+        # None means that the block failed, or that the objects cannot be stored in bulk.
         if stored_count is None:
             for entry, item in queued:
                 self._store_one(entry, item, had_no_id=entry.number in without_id)
@@ -228,6 +228,9 @@ class Loader:
         storage = items[0].storage
         # A bulk write sends no signals.
         if signals.pre_save.has_listeners(storage.model) or signals.post_save.has_listeners(storage.model):
+            return None
+        # A natural key may be that of an earlier object in the block.
+        if any(item.has_natural_key for item in items):
             return None
         steps = bulk_writes.load(storage, [(item.obj, item.timeout) for item in items], self._keep_existing)
         try:

@@ -511,7 +511,6 @@ def test_an_index_of_numbers_as_text_is_rebuilt(monkeypatch: pytest.MonkeyPatch)
 @pytest.mark.parametrize(
     ("methods", "problem"),
     [
-        ({"get_placeholder": lambda *_: "encrypt(%s)"}, "its get_placeholder() makes SQL, which is never run"),
         ({"get_db_prep_save": lambda self, value, connection: connection.cursor()}, "it runs SQL"),
         ({"from_db_value": lambda self, value, expression, connection: connection.cursor()}, "it runs SQL"),
         (

@@ -184,7 +184,7 @@ def test_an_index_that_an_earlier_release_left_incomplete(number: int) -> None:
 
 @pytest.mark.skipif(IS_WINDOWS, reason="a store on Windows has shorter keys")
 def test_a_full_store_of_an_earlier_release(settings: Any) -> None:
-    settings.CACHES = {"default": settings.CACHES["default"] | {"OPTIONS": {"max_bytes": 2**19}}}
+    settings.CACHES = {"default": settings.CACHES["default"] | {"OPTIONS": {"model_prefix": "", "max_bytes": 2**19}}}
     old = store(f.SlugField(), "a")
     with pytest.raises(NoSpace):
         for _ in range(1_000):

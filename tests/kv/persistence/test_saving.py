@@ -309,7 +309,7 @@ def test_automatic_ids(alias: Place, ask: Ask) -> None:
 def test_objects_without_an_id_have_no_hash_and_equal_only_themselves(alias: Place) -> None:
     note = Note()
     assert note == note and note != Note() and not note._is_pk_set()
-    with pytest.raises(TypeError, match=r"without a key"):
+    with pytest.raises(TypeError, match=r"without a complete key"):
         hash(note)
     assert Note(id=1) == Note(id=1) and Note(id=1) != Account(owner=1)
 

@@ -176,7 +176,9 @@ def test_days_begin_in_the_current_time_zone(define: Define, zone: str) -> None:
 
 
 def test_warnings_advise_only_a_missing_index(define: Define, settings: Any) -> None:
-    settings.CACHES = {"default": settings.CACHES["default"] | {"OPTIONS": {"scan_warning_keys": 20}}}
+    settings.CACHES = {
+        "default": settings.CACHES["default"] | {"OPTIONS": {"model_prefix": "", "scan_warning_keys": 20}}
+    }
     objects = tickets(define, 50).objects
     for query, advice in [
         (objects.filter(text=""), "Add text to Meta.indexes"),

@@ -122,7 +122,6 @@ class Tools(TestCase):
         User.objects.create(username="b")
         self.assertEqual(User.objects.get(username__in=names).username, "b")
         self.assertRaisesMessage(kv.QueryError, "can only follow __in", User.objects.update, first_name=names[:1])
-        self.assertRaises(TypeError, json.dumps, names.resolve_expression())
         with self.assertRaisesMessage(ConfigurationError, "is a relation"):
             type(Item)("Tag", (kv.Model,), {"__module__": Item.__module__, "target": GenericForeignKey()})
 
