@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import sys
 from collections.abc import Mapping
 from typing import Any, cast
@@ -21,9 +22,15 @@ from django_keyspace.exceptions import ConfigurationError
 def is_keyspace_entry(entry: Mapping[str, Any]) -> bool:
     """Return True if an entry of ``CACHES`` names ``KeyspaceCache`` or a subclass."""
     try:
-        backend = import_string(entry.get("BACKEND", ""))
+        return _is_keyspace_backend(entry.get("BACKEND", ""))
     except Exception:  # Django reports it when the alias is used; a backend may import only in production
         return False
+
+
+@functools.cache
+def _is_keyspace_backend(path: str) -> bool:
+    """Fast path: each request and each save asks, and ``import_string`` may search the disk. A failure is not remembered."""
+    backend = import_string(path)
     return isinstance(backend, type) and issubclass(backend, KeyspaceCache)
 
 

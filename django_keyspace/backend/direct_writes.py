@@ -14,13 +14,11 @@ from contextvars import ContextVar
 from typing import Any, Final
 
 from django_keyspace.backend.arguments.session_keys import is_session_key
-from django_keyspace.backend.tagging.computations import inherits_tags
+from django_keyspace.backend.tagging.computations import inherits_tags, is_page_key
 from django_keyspace.exceptions import NotSupported
 from django_keyspace.operations import Call, changes_data
 from django_keyspace.operations.steps import R, Steps, map_calls
 
-_PAGE_PREFIX: Final = "views.decorators.cache."
-"""Begins the keys of Django's cached pages, and of the lists of headers that it stores beside them."""
 _guards: Final[ContextVar[tuple[WriteGuard, ...]]] = ContextVar("django_keyspace_write_guards", default=())
 write_guards: Final = _guards.get
 """Returns the guards of this context. Fast path: callers look no further if there are none."""
@@ -83,7 +81,7 @@ def refusing_writes(
     if not is_guarded(cache):
         return steps
     key = args[0] if args else kwargs.get("key")
-    if name == "load_script" or _is_fill(key) or is_session_key(key):
+    if name == "load_script" or inherits_tags(key) or is_page_key(key) or is_session_key(key):
         return steps
 
     def refuse_write(call: Call) -> Steps[Any]:
@@ -100,10 +98,6 @@ def direct_write_error(what: str) -> NotSupported:
         f"{what} was called on the cache inside its atomic block, and would not be part of that block. Nothing was written. "
         'Write "with cache.atomic() as block:" and call the methods of "block", or move the call out of the with statement.'
     )
-
-
-def _is_fill(key: object) -> bool:
-    return inherits_tags(key) or (isinstance(key, str) and key.startswith(_PAGE_PREFIX))
 
 
 def _synonyms(cache: object, name: str) -> list[str]:

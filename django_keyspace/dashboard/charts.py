@@ -23,6 +23,7 @@ class Chart:
         latest: the last value, for display.
         period: the time that the last value covers, for display.
         begin, end: the period that the chart covers, for display.
+        node: the member of a cluster whose history it shows; empty for any other store.
     """
 
     title: str
@@ -31,25 +32,25 @@ class Chart:
     period: str
     begin: str
     end: str
+    node: str
     width: int = WIDTH
     height: int = HEIGHT
 
 
-def polylines(points: Sequence[tuple[int, float]]) -> tuple[str, ...]:
+def polylines(points: Sequence[tuple[int, float]], begin_ms: int, end_ms: int) -> tuple[str, ...]:
     """Return the ``points`` attribute of an SVG ``polyline`` for each unbroken segment of a line.
 
     A long gap in time starts a new segment. A segment with a single point is left out.
 
     Arguments:
         points: ``(time in milliseconds, value from 0 to 1)``, in order of time.
+        begin_ms, end_ms: the times at the chart's left and right edge.
     """
     if len(points) < 2:
         return ()
-    begin_ms, _ = points[0]
-    end_ms, _ = points[-1]
     span_ms = max(end_ms - begin_ms, 1)
     segments: list[list[str]] = [[]]
-    previous_ms = begin_ms
+    previous_ms, _ = points[0]
     for at_ms, share in points:
         if at_ms - previous_ms > GAP_MS:
             segments.append([])

@@ -1,4 +1,4 @@
-"""Hides session ids from the admin's pages.
+"""Hides sessions and their ids from the admin's pages.
 
 A session id is a credential: anyone who sees it can log in as that visitor.
 """
@@ -6,17 +6,14 @@ A session id is a credential: anyone who sees it can log in as that visitor.
 from __future__ import annotations
 
 import re
-from importlib import import_module
 from typing import Final
 
-from django.conf import settings
-
+from django_keyspace.backend.arguments.session_keys import session_prefixes
 from django_keyspace.management.output.tables import plain
 
 MASK: Final = "*" * 8
 _VISIBLE: Final = 4
 """Characters of an id that stay readable, to tell sessions apart."""
-_DJANGO_PREFIXES: Final = ("django.contrib.sessions.cached_db", "django.contrib.sessions.cache")
 _ID: Final = re.compile(r"[a-z0-9]{32}(?![a-z0-9])")
 _HEX_DIGITS: Final = frozenset("0123456789abcdef")
 _DISTINCT_MIN: Final = 10
@@ -25,9 +22,13 @@ _DISTINCT_MIN: Final = 10
 
 def mask(text: str) -> str:
     """Mask what follows a session engine's key prefix, and anything shaped like Django's ids, as in ``cart:<id>``."""
-    engine_prefix = getattr(import_module(settings.SESSION_ENGINE).SessionStore, "cache_key_prefix", None)
-    prefixes = "|".join(map(re.escape, filter(None, (*_DJANGO_PREFIXES, engine_prefix))))
+    prefixes = "|".join(map(re.escape, session_prefixes()))
     return _ID.sub(_mask_id, re.sub(rf"((?>{prefixes})[\w-]{{{_VISIBLE}}})[\w-]+", rf"\1{MASK}", text))
+
+
+def is_session(stored_key: bytes) -> bool:
+    """Return whether a stored key has a session engine's prefix."""
+    return any(prefix.encode() in stored_key for prefix in session_prefixes())
 
 
 def _mask_id(match: re.Match[str]) -> str:

@@ -30,7 +30,7 @@ from django_keyspace.management.cluster.node_reports import ask_reports
 from django_keyspace.management.cluster.risks import durability_risks, risks_of
 from django_keyspace.management.output.tables import duration, plain, size
 from django_keyspace.management.targets import Target, target_from
-from django_keyspace.management.top import measure_top, slow_calls
+from django_keyspace.management.top import hit_period, leader_of, measure_top, slow_calls
 from django_keyspace.store.stats import fill_history
 from django_keyspace.store.stats.slow_calls import KEY_BYTES_KEPT
 
@@ -85,6 +85,7 @@ def statistics_of(target: Target) -> dict[str, Any]:
         "most": size(max_bytes),
         "used_percent": min(round(100 * used_bytes / max_bytes), 100) if max_bytes else 0,
         "hit_percent": None if ratio is None else round(100 * ratio, 1),
+        "hit_period": hit_period(leader_of(target)),
         "evicted": f"{status.get('evicted', 0):,}",
         "evicted_idle": duration(status["evicted_idle_s"] * 1000) if status.get("evicted_idle_s") else "",
     }
@@ -125,28 +126,35 @@ def charts_of(target: Target) -> list[Chart]:
     They come from the store's history, a list of periodic samples. A chart needs two points, and is left out until it
     has them.
     """
-    if target.nodes is None:
-        history = fill_history.read(target.name)
-    else:
-        # Each node keeps a history of its own. Use the longest.
-        reports, _ = ask_reports(target.nodes, "history")
-        history = max(reports.values(), key=len)
+    node, history = _history_of(target)
     if len(history) < 2:
         return []
     times_ms = [sample["at_ms"] for sample in history]
     begin = _local_time(times_ms[0])
     end = _local_time(times_ms[-1])
+    period_ms = times_ms[0], times_ms[-1]
     charts = []
     if len(points := fill(history)) > 1:
         _, share = points[-1]
-        charts.append(Chart("Fill", polylines(points), f"{share:.0%}", f"at {end}", begin, end))
+        charts.append(Chart("Fill", polylines(points, *period_ms), f"{share:.0%}", f"at {end}", begin, end, node))
     if len(points := hit_ratio(history)) > 1:
         at_ms, ratio = points[-1]
         # The latest ratio covers the time from the previous sample to its own.
         since_ms = next(before_ms for before_ms, after_ms in pairwise(times_ms) if after_ms == at_ms)
         period = f"from {_local_time(since_ms)} to {_local_time(at_ms)}"
-        charts.append(Chart("Hit ratio", polylines(points), f"{ratio:.0%}", period, begin, end))
+        charts.append(Chart("Hit ratio", polylines(points, *period_ms), f"{ratio:.0%}", period, begin, end, node))
     return charts
+
+
+def _history_of(target: Target) -> tuple[str, list[dict[str, int]]]:
+    """Return the samples for a store's charts. In a cluster, the first part names the member that has taken them."""
+    if target.nodes is None:
+        return "", fill_history.read(target.name)
+    reports, _ = ask_reports(target.nodes, "history")
+    leader = leader_of(target)
+    # Each member keeps a history of its own, and the leader answers most reads.
+    node = leader if leader and len(reports.get(leader, ())) > 1 else max(reports, key=lambda name: len(reports[name]))
+    return plain(node) if leader or len(reports) > 1 else "", reports[node]
 
 
 def _local_time(at_ms: int) -> str:

@@ -79,7 +79,7 @@ def command(
                 # Raises for a reply that the original counts as a failure, such as a missing key.
                 payload = OUTCOMES[call[0]](call, reply, self._limit_bytes)
             except KeyspaceError as error:
-                self._record_failure(error)
+                self._record_failure(error, kind)
                 return None
             self._record_success((call, reply), self._command_row, kind)
             return convert(self, payload)
@@ -188,13 +188,15 @@ class BaseClient:
         has_leader = kind != DIRTY or self._master.has_leader
         self._connectivity_status = Status.SUCCESS if has_leader else Status.NOMASTER
 
-    def _record_failure(self, error: KeyspaceError) -> None:
+    def _record_failure(self, error: KeyspaceError, kind: str = SAFE) -> None:
         """Record an error in the result, and raise it if the client is set to raise."""
         statuses = statuses_of_error(error)
         # They are None for an invalid argument, which says nothing about the connection.
         if statuses.connectivity is not None and statuses.timeout is not None:
             self._connectivity_status = statuses.connectivity
             self._timeout_status = statuses.timeout
+        if statuses.command is Status.FAILED:  # a node has answered, as for a missing key, but need not have a leader
+            self._update_statuses(kind)
         self.result = Result(statuses, self._connectivity_status, self._timeout_status, error=error)
         if self._raises_errors:
             raise error

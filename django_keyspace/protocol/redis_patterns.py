@@ -20,6 +20,7 @@ class Pattern:
     Attributes:
         prefix: the literal start of every matching key.
         is_prefix: whether every key with that prefix matches.
+        head: the pattern up to and including its first ``*``; None if it has none.
         ends_in_star: whether it ends in the wildcard ``*``, so that a matching key still matches with any ending added.
     """
 
@@ -34,6 +35,8 @@ class Pattern:
         self.prefix = b"".join(token[-1:] for token in tokens[:prefix_length])
         self.is_prefix = tokens[prefix_length:] == [b"*"]
         self.ends_in_star = bool(tokens) and tokens[-1].startswith(b"*")
+        first_star = next((index for index, token in enumerate(tokens) if token.startswith(b"*")), None)
+        self.head = None if first_star is None else b"".join(tokens[: first_star + 1])
         # The expressions before, between and after the stars.
         segments: list[bytes] = [b""]
         for token in tokens[prefix_length:]:

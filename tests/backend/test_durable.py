@@ -11,6 +11,7 @@ from django.core.cache import caches
 from django_keyspace.backend import DjangoRedisCache, DurableCache
 from django_keyspace.backend.aliases import alias_config, entry_config
 from django_keyspace.checks import check_aliases
+from django_keyspace.exceptions import NotSupported
 from django_keyspace.management.cluster.alias_locations import asks_for_commit
 from django_keyspace.testing import isolated_caches
 
@@ -32,7 +33,8 @@ def test_a_site_can_switch_between_the_forms(location: str, settings: Any) -> No
         settings.CACHES = {"default": form | {"LOCATION": location}}
         cache = caches["default"]
         cache.set(f"order:{number}", number)
-        cache.clear()
+        with pytest.raises(NotSupported, match="keyspace_clear"):
+            cache.clear()
         assert list(map(cache.ttl, cache.list_keys("order:"))) == [None] * number
         messages = [message.id for message in check_aliases()]
         seen.append((alias_config("default"), entry_config("default"), asks_for_commit("default"), messages))
@@ -59,6 +61,6 @@ def test_an_isolated_alias_stays_durable(store_folder: Path, settings: Any) -> N
     settings.CACHES = {"default": SHORT | {"LOCATION": store_folder / "site"}}
     with isolated_caches():
         caches["default"].set("order", 1)
-        caches["default"].clear()
         assert caches["default"].ttl("order") is None
+        assert caches["default"].clear() == 1, "a temporary store is really cleared"
     assert not (store_folder / "site").exists()

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
+import os
 import sys
 import threading
 import time
+import weakref
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -19,6 +22,7 @@ from django_keyspace.backend import DjangoRedisCache, KeyspaceCache
 from django_keyspace.backend.outages import pending_deletes
 from django_keyspace.backend.sync_async import effects
 from django_keyspace.backend.sync_async.effects import pauses_s
+from django_keyspace.backend.writes import lock_renewal
 from django_keyspace.exceptions import LockLost, LockNotAcquired, StorageError, UnknownOutcome
 from tests.multiprocess.fleet import Fleet
 from tests.support.waiting import await_condition
@@ -381,8 +385,53 @@ def test_clear_removes_the_lock_and_tokens_keep_growing(cache: KeyspaceCache) ->
 def test_locks_of_a_non_evictable_alias_survive_clear(store_folder: Path) -> None:
     cache = KeyspaceCache(str(store_folder), {"OPTIONS": {"evictable": False}})
     with cache.lock("job") as lease:
-        cache.clear()
+        KeyspaceCache(str(store_folder), {}).clear()
         assert lease.owned()
+
+
+@pytest.fixture
+def short_leases(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let locks without a timeout be renewed at every tick, and make the ticks frequent."""
+    monkeypatch.setattr(lock_renewal, "_RENEWALS_PER_LEASE", math.inf)
+    monkeypatch.setattr(lock_renewal, "_TICK_S", 0.01)
+
+
+@pytest.mark.usefixtures("short_leases")
+def test_a_lock_without_a_timeout_is_renewed(cache: KeyspaceCache) -> None:
+    with cache.lock("job") as lock, cache.lock("limited", timeout=20):
+        token = lock.token
+        for _ in range(2):
+            cache.touch("lock:job", 20)
+            await_condition(lambda: cache.ttl("lock:job") > 20)
+        assert lock.token == token and cache.ttl("lock:limited") <= 20
+        lock.extend(600)
+        assert lock._acquisition.renewal._is_stopped and cache.ttl("lock:job") > 30
+    assert not cache.has_key("lock:job")
+
+
+@pytest.mark.usefixtures("short_leases")
+def test_a_renewal_does_not_revive_a_lost_lock(cache: KeyspaceCache) -> None:
+    with pytest.raises(LockLost, match="cleared"), cache.lock("job") as lock:
+        cache.set("lock:job", "another holder", 20)
+        await_condition(lambda: lock._acquisition.renewal._is_stopped)
+    assert cache.ttl("lock:job") <= 20
+
+
+def test_a_dropped_lock_is_not_renewed(cache: KeyspaceCache) -> None:
+    lock = cache.lock("job")
+    assert lock.acquire()
+    renewal = weakref.ref(lock._acquisition.renewal)
+    del lock
+    await_condition(lambda: renewal() is None)
+
+
+@pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_a_forked_child_renews_none_of_its_parents_locks(store_folder: Path) -> None:
+    with KeyspaceCache(str(store_folder), {}).lock("job"):
+        if (pid := os.fork()) == 0:
+            os._exit(len(lock_renewal._watcher._renewals))
+        assert os.waitpid(pid, 0) == (pid, 0) and lock_renewal._watcher._renewals
 
 
 def test_one_thread_waits_for_another(cache: KeyspaceCache) -> None:

@@ -6,6 +6,7 @@ import asyncio
 import builtins
 import sys
 from collections import OrderedDict, namedtuple
+from collections.abc import Iterator
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from enum import Enum, IntFlag, StrEnum
@@ -16,7 +17,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 from django.core.cache import cache, caches
-from django.db.models import Choices, IntegerChoices, Model, TextChoices
+from django.db.models import Choices, FileField, IntegerChoices, IntegerField, Model, TextChoices
 from django.http import QueryDict
 from django.test import override_settings
 from django.test.utils import isolate_apps
@@ -281,3 +282,44 @@ def test_equal_model_instances_share_a_key(settings: Any, monkeypatch: pytest.Mo
     assert set(map(function, equal)) == {1}
     assert function(loaded_from("shard")) == 2, "another database has other rows"
     assert [Member(pk=1).kind(), Editor(pk=1).kind()] == ["Member", "Editor"]
+
+
+@pytest.fixture
+def product_model() -> Iterator[Any]:
+    with isolate_apps("django_keyspace"):
+
+        class Product(Model):
+            price = IntegerField(default=3)
+            photo = FileField()
+
+            class Meta:
+                app_label = "django_keyspace"
+
+        yield Product
+
+
+@pytest.mark.parametrize("options", [{}, {"serializer": "json"}, {"evictable": False}], ids=str)
+@pytest.mark.parametrize("way", [{}, {"lock": True}, {"stale_timeout": 60}, {"key": lambda item: item.pk}], ids="".join)
+def test_a_result_follows_the_fields_of_its_argument(
+    product_model: Any, settings: Any, store_folder: Path, options: Any, way: Any
+) -> None:
+    settings.CACHES = {"default": {"BACKEND": OURS, "LOCATION": str(store_folder), "OPTIONS": options}}
+    function = counter(**way)
+    old, same, new = (product_model(pk=1, price=price, photo="a.png") for price in (3, 3, 4))
+    assert same.photo.name == "a.png"  # this replaces the text with a file object
+    assert [function(item) for item in (old, same, new, new, old, new)] == [1, 1, 2, 2, 3, 4]
+    assert [function.invalidate(old), function(new)] == [True, 5]
+
+
+async def test_objects_in_containers_and_of_coroutines_count_too(product_model: Any) -> None:
+    @cache.memoize(prefix="total")
+    async def total(basket: dict[str, list[Any]]) -> int:
+        return sum(item.price for item in basket["items"])
+
+    totals = [await total({"items": [product_model(pk=1, price=price)]}) for price in (3, 4)]
+    assert totals == [3, 4]
+
+
+def test_objects_that_a_key_function_equates_share_a_result(product_model: Any) -> None:
+    function = counter(key=lambda item: "all")
+    assert [function(product_model(pk=pk, price=pk)) for pk in (1, 2, 1)] == [1, 1, 1]

@@ -181,7 +181,7 @@ def test_listings(face: Face) -> None:
     assert face.list_keys("a", "a2") == ["a2", "a3", "a4"]
     assert face.list_keys("a", "a2", 2) == ["a2", "a3"]
     assert face.list_keys("a", "a2", 2, True) == ["a3", "a4"]
-    assert face.list_keys("a", "a25", 0, True) == ["a4"], "skip drops the first row, whatever it is"
+    assert face.list_keys("a", "a25", 0, True) == ["a3", "a4"], "skip drops only start_key"
     assert face.list_keys("a", "a2", 0, False, False) == ["a2", "a1", "a0"]
     assert face.list_keys("a", "", 2, False, False) == ["a4", "a3"]
     assert face.list_key_values("a", count=2) == {"a0": 0, "a1": 1}
@@ -204,7 +204,7 @@ def test_long_listings_are_paged(face: Face) -> None:
     data = {f"k{number:05}": number for number in range(2_345)}
     face.set_many(data)
     assert face.list_keys("k") == list(data)
-    assert face.list_keys("k", count=1_500, skip=True) == list(data)[1:1_501]
+    assert face.list_keys("k", "k00000", count=1_500, skip=True) == list(data)[1:1_501]
     assert face.list_keys("k", forward=False, count=1_001) == list(data)[::-1][:1_001]
     assert face.list_key_values("k", "k00100") == dict(list(data.items())[100:])
     assert (face.count("k"), face.count("k", count=1_100)) == (2_345, 1_100)

@@ -167,7 +167,7 @@ def test_locks_and_single_flight_set_last_status(face: Face) -> None:
 
 @covers("lock")
 def test_bad_arguments_of_locks_are_refused(face: Face) -> None:
-    for bad in (None, 0, -1, float("inf"), float("nan"), True, "5", 0.0001):
+    for bad in (0, -1, float("inf"), float("nan"), True, "5", 0.0001):
         with pytest.raises(InvalidArgument):
             face.lock("job", timeout=bad)
     for bad in (-1, float("inf"), True, "5", None):

@@ -8,11 +8,19 @@ from typing import Any
 
 import pytest
 
-from django_keyspace.exceptions import ConditionFailed, NotANumber
+from django_keyspace.exceptions import ConditionFailed, NotANumber, UnreadableRecord, WrongType
 from tests.contract.faces import Face
 
 pytestmark = pytest.mark.contract
 MakeFace = Callable[..., Face]
+READS = {
+    "get": "k",
+    "get_many": ["missing", "k"],
+    "get_with_revision": "k",
+    "list_key_values": "",
+    "get_range": "",
+    "pop": "k",
+}
 
 
 def test_reads_leave_the_record_to_processes_that_can_load_it(make_face: MakeFace) -> None:
@@ -30,9 +38,12 @@ def test_a_non_evictable_record_survives_and_is_reported(
     old_key, settings.SECRET_KEY = settings.SECRET_KEY, "another key"
     for face in (durable, make_face()):
         assert face.has_key("k") and not face.add("k", "new") and not face.cas("k", None, "new")
-        assert not face.cas("k", None, "new", revision=face.get_with_revision("k")[1])
+        for name, argument in READS.items():
+            with pytest.raises(UnreadableRecord, match="'k'"):
+                getattr(face, name)(argument)
         for options in ({}, {"lock": True}, {"stale_timeout": 60}):
-            assert face.get_or_set("k", "new", **options) == "new"
+            with pytest.raises(UnreadableRecord):
+                face.get_or_set("k", "new", **options)
         with pytest.raises(NotANumber):
             face.incr("k", default=0)
         with pytest.raises(ConditionFailed), face.block("atomic") as block:
@@ -41,3 +52,45 @@ def test_a_non_evictable_record_survives_and_is_reported(
     assert errors and all("SECRET_KEY_FALLBACKS" in error and "keyspace_resign" in error for error in errors)
     settings.SECRET_KEY_FALLBACKS = [old_key]
     assert durable.get("k") == ["order"]
+
+
+def test_sessions_and_pages_of_a_durable_store_are_misses(make_face: MakeFace) -> None:
+    keys = ["django.contrib.sessions.cacheabc", "views.decorators.cache.cache_page..GET.abc"]
+    make_face(evictable=False, serializer="json").set_many({key: ["old"] for key in keys})
+    durable = make_face(evictable=False)
+    assert [durable.get(key) for key in keys] == [None, None]
+
+
+def test_an_unreadable_item_of_a_durable_collection_raises(make_face: MakeFace) -> None:
+    old, new = make_face(evictable=False, serializer="json"), make_face(evictable=False)
+    old.hset("cart", "tea", [1])
+    old.rpush("jobs", [1])
+    calls = {"hget": ("cart", "tea"), "hmget": ("cart", ["tea"]), "hgetall": ("cart",), "hvals": ("cart",)}
+    for name, (key, *arguments) in (calls | {"lindex": ("jobs", 0), "lrange": ("jobs", 0, -1)}).items():
+        with pytest.raises(UnreadableRecord, match=key):
+            getattr(new, name)(key, *arguments)
+    assert new.hdel("cart", "tea") == 1
+
+
+def test_pop_keeps_a_collection(face: Face) -> None:
+    face.rpush("jobs", "mail")
+    with pytest.raises(WrongType, match="lpop"):
+        face.pop("jobs")
+    for kind in ("batch", "atomic"):
+        with pytest.raises(WrongType, match="lpop"), face.block(kind) as block:
+            block.pop("jobs")
+    assert face.lrange("jobs", 0, -1) == ["mail"]
+
+
+@pytest.mark.parametrize("kind", [None, "batch", "atomic"])
+def test_an_invalidated_value_is_missing_for_collections(face: Face, kind: str | None) -> None:
+    face.set_many({"cart": 1, "members": 1, "scores": 1}, tags="prices")
+    face.invalidate_tags("prices")
+    if kind is None:
+        results = [face.hset("cart", "tea", 2), face.hlen("cart"), face.smembers("members")]
+    else:
+        with face.block(kind) as block:
+            replies = [block.hset("cart", "tea", 2), block.hlen("cart"), block.smembers("members")]
+        results = [reply.result for reply in replies]
+    assert results == [1, 1, set()]
+    assert face.zrank("scores", "ada", withscore=True) is None

@@ -20,6 +20,7 @@ from django.test import Client, override_settings
 from django.urls import reverse
 from django.utils.safestring import mark_safe
 
+from django_keyspace.dashboard.charts import polylines
 from django_keyspace.dashboard.masking import mask
 from django_keyspace.management.top import Top
 from django_keyspace.operations import MODELS_BASE
@@ -142,7 +143,7 @@ def test_every_listed_prefix_is_found(naming: dict[str, Any], tmp_path: Path, se
     assert caches["default"].get("user:1")
     client = client_of("view_store")
     page = client.get(STORE).content.decode()
-    assert "% <small>since the store was created" in page
+    assert "% <small>since the store was created" in page or "alone, since it joined the cluster" in page
     rows, values = re.findall(r'<a href="([^"]*prefix=[^"]*)#keys">(.*?)</a>', page), []
     for url, prefix in rows:
         [link] = links_to_keys(client.get(STORE, {"prefix": f" {html.unescape(prefix)} "}).content.decode())
@@ -173,6 +174,32 @@ def test_charts(tmp_path: Path, request: pytest.FixtureRequest) -> None:
             and "Fill <strong>40%</strong>" in page
             and re.search(r"Hit ratio <strong>90%</strong> <small>from \d\d \w+ [\d:]+ to \d\d \w+ [\d:]+<", page)
         )
+
+
+def test_a_line_begins_and_ends_at_its_own_times() -> None:
+    assert polylines([(25_000, 0), (50_000, 1)], 0, 100_000) == ("150.0,100.0 300.0,0.0",)
+
+
+def test_a_cluster_names_the_node_of_its_figures(request: pytest.FixtureRequest, tmp_path: Path) -> None:
+    with place_of("cluster", request, tmp_path / "place") as place, caches_at(place.location):
+        caches["default"].get("missing")
+        leader = caches["default"].members()["leader"]
+        page = client_of("view_store").get(STORE).content.decode()
+        assert f"on node {leader} alone, since it joined the cluster" in page
+
+
+def test_browsing_counts_no_hits_and_shows_no_session(place: Place) -> None:
+    cache = caches["default"]
+    cache.set("django.contrib.sessions.cached_dbabc", {"code": "SECRET"})
+    cache.set("hashed", {"_auth_user_id": "1", "code": "SECRET"})
+    cache.hset("cart", "tea", "ORDINARY")
+    cache.zadd("scores", {"ada": 1})
+    client = client_of("view_store")
+    before = cache.status()
+    pages = client.get(STORE, {"prefix": ""}).content.decode() + client.get(key_page("hashed")).content.decode()
+    after = cache.status()
+    assert "ORDINARY" in pages and "SECRET" not in pages
+    assert (after["hits"], after["misses"]) == (before["hits"], before["misses"])
 
 
 def test_values_stay_text(place: Place) -> None:

@@ -172,6 +172,10 @@ def test_a_dirty_read_tells_whether_a_node_leads(leader: str | None, connectivit
         client = Client(cluster.addresses)
         assert client.dirty_get("k") == "v"
         assert statuses(client) == ("SUCCESS", "SUCCESS", connectivity, "SUCCESS")
+        for node in cluster.nodes.values():
+            node.record = None
+        assert client.dirty_get("k") is None
+        assert statuses(client) == ("FAILED", "SUCCESS", connectivity, "SUCCESS")
 
 
 def test_a_client_does_not_move_from_its_first_single_node_to_another() -> None:

@@ -45,7 +45,7 @@ def test_every_kind_of_record_survives_clear(place: Place, settings: Any) -> Non
     assert check().code == 1 and "has 8 evictable records" in check().out
     assert make_durable().out == "8 records made durable.\n"
     assert "evictable record" not in check().out and make_durable().out == "0 records made durable.\n"
-    cache.clear()
+    cache._execute(("clear", cache._database, False))  # as an evictable alias would
     assert cache.get_many([*values, "tagged"]) == values and cache.lrange("list", 0, -1) == list(range(5000))
     assert (cache.hgetall("hash"), cache.smembers("set"), cache.zscore("zset", "a")) == ({"a": [1]}, {1}, 1.5)
     assert cache.ttl("list") and cache.ttl("old", version=2) and cache.ttl("hash") is None

@@ -104,7 +104,15 @@ def test_a_restore_accounts_for_every_record(flag: str, tmp_path: Path) -> None:
     run("keyspace_backup", "--to", tmp_path / "backup")
     caches["default"].delete_many(range(53))
     out = run("keyspace_restore", tmp_path / "backup", "--alias=default", flag, "--yes").out
-    assert "53 records" in out and "Skipped 71 records of the backup: in the store already" in out
+    assert "53 records" in out and "Skipped 71 records of the backup: in the store already." in out
+
+
+def test_a_restore_gives_only_the_reasons_that_apply(tmp_path: Path) -> None:
+    caches["default"].set("plain", 1)
+    with caches["default"].lock("job"):
+        run("keyspace_backup", "--to", tmp_path / "backup")
+    out = run("keyspace_restore", tmp_path / "backup", "--alias=default", "--yes").out
+    assert "Skipped 1 record of the backup: locks (never restored)." in out
 
 
 @pytest.mark.parametrize("words", [["--alias=default", "--replace"], ["--alias=default"], ["--alias=small"]])

@@ -25,5 +25,8 @@ def session_prefixes() -> tuple[str, ...]:
 
 
 def is_session_key(key: object) -> bool:
-    """Return whether a key belongs to a session. A subclass or a wrapper may have put text before the engine's prefix."""
-    return isinstance(key, str) and any(prefix in key for prefix in session_prefixes())
+    """Return whether a key, as the cache's methods take it, belongs to a session."""
+    if not isinstance(key, str):
+        return False
+    # A subclass of the cache may have put a tenant before the key.
+    return key.startswith(session_prefixes()) or any(prefix in key for prefix in _DJANGO_PREFIXES)

@@ -101,7 +101,7 @@ class LocMemView:
         record = self._record(name)
         if record is None:
             return None
-        return dump_pickle(self._backend._value(record, None))
+        return dump_pickle(self._backend._value(name, record, None))
 
     def _record(self, name: str) -> bytes | None:
         record: bytes | None = self._execute(("get", self._backend._database, _stored(name)))

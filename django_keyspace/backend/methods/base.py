@@ -11,6 +11,7 @@ from django_keyspace.backend.arguments.keys import KeyMethods
 from django_keyspace.backend.arguments.timeouts import Timeout
 from django_keyspace.backend.methods.member_keys import warn_of_member_keys
 from django_keyspace.backend.values.codec import Unreadable
+from django_keyspace.backend.values.unreadable import refuse_if_durable
 from django_keyspace.operations import Expire, Value
 from django_keyspace.operations.status_codes import Status
 from django_keyspace.operations.steps import Steppable, Steps
@@ -30,7 +31,7 @@ class CacheMethods(KeyMethods, Steppable):
         # From cache.py.
         def _expire(self, timeout: Timeout) -> Expire: ...
         def _deadline(self, moment: datetime | float) -> Expire: ...
-        def _value(self, record: bytes | None, default: Any, stored_key: bytes = ...) -> Any: ...
+        def _value(self, key: object, record: bytes | None, default: Any, stored_key: bytes = ...) -> Any: ...
         def _is_present(self, record: bytes | None) -> bool: ...
         def _get(self, key: Any, default: Any = ..., version: Any = ...) -> Steps[Any]: ...
         def _set(
@@ -51,16 +52,17 @@ class CacheMethods(KeyMethods, Steppable):
     def _note_unusual_keys(self, keys: list[Any]) -> None:
         config = self._alias_state.config
         if not config.evictable:  # a cache only misses the value once
-            warn_of_member_keys(keys, config, self.key_prefix)
+            warn_of_member_keys(keys, config, str(self.key_prefix))
 
     def _decode_rows(
         self, rows: list[tuple[bytes, bytes]], to_user_key: Callable[[bytes], str]
     ) -> Iterator[tuple[str, Any]]:
-        """Yield the user's key and the value for each ``(stored key, record)`` of a listing. Unreadable records are left out."""
+        """Yield the user's key and the value for each ``(stored key, record)`` of a listing that does not count as missing."""
         for key, record in rows:
             try:
                 value = self._decode(record)
             except Unreadable:
+                refuse_if_durable(to_user_key(key), record)
                 continue
             yield to_user_key(key), value
 

@@ -107,7 +107,8 @@ class DjangoRedisMethods(CacheMethods):
     def iter_keys(self, pattern: str = "*", version: Any = None, *, itersize: int | None = None) -> Iterator[str]:
         """Yield the keys that match a glob pattern, in byte order, page by page.
 
-        A pattern may contain ``*``, ``?``, ``[...]`` and ``[!...]``. It is case-sensitive, and must match the whole key.
+        A pattern may contain ``*``, ``?``, ``[...]``, and ``[^...]`` or ``[!...]``. A backslash makes the next character
+        literal. The pattern is case-sensitive, and must match the whole key.
         ``news:*`` reads only keys with the prefix ``news:``, but ``*:news`` has to read all keys.
 
         Keys that are added or deleted meanwhile may or may not be seen. No transaction is held while the caller works.

@@ -21,6 +21,7 @@ from django_keyspace._utils.quoting import shown
 from django_keyspace.backend.tagging.checking import checked, latest_records
 from django_keyspace.backend.values.codec import Codec, Unreadable
 from django_keyspace.backend.values.collection_items import record_in
+from django_keyspace.backend.values.unreadable import cannot_load, cannot_pop_item, is_durable_value
 from django_keyspace.exceptions import KeyspaceError, WrongType
 from django_keyspace.operations import BLOCKS, Call, changes_data, named_keys, safe_read
 from django_keyspace.operations.collections import MEMBERS_PER_CALL_MAX, collection_call
@@ -83,18 +84,15 @@ def has_pops(call: Call) -> bool:
     return any(map(_pop_of, _calls_of(call)))
 
 
-def is_durable_value(record: bytes) -> bool:
-    """Return whether ``pop`` raises if it cannot load a record. Otherwise the record counts as missing."""
-    return not record[FLAGS_AT] & Flag.EVICTABLE and record[TYPE_AT] not in COLLECTION_TYPES
-
-
-def cannot_load(key: object, *, is_item: bool) -> WrongType:
-    """Return the error for a value, or an item of a list, that was kept."""
-    what, discard = ("An item of the list", "one call of ltrim()") if is_item else ("The value of", "delete()")
-    return WrongType(
-        f"{what} {shown(key, 80)} cannot be loaded, so it was kept. It was written under another SECRET_KEY or serializer, "
-        f"or its class is missing. Retry with the writer's settings and code, or discard it with {discard}."
-    )
+def refuse_to_discard(key: object, record: bytes) -> None:
+    """Raise if ``pop`` has found a record that it cannot return, unless that is an evictable value, which counts as missing."""
+    if record[TYPE_AT] in COLLECTION_TYPES:
+        raise WrongType(
+            f"pop() cannot return the collection under {shown(key, 80)}. Use lpop(), spop() or zpopmin() for one member, "
+            "or delete() to discard them all."
+        )
+    if is_durable_value(record):
+        raise cannot_load(key)
 
 
 class DestructiveReads:
@@ -145,11 +143,12 @@ class DestructiveReads:
         calls = list(_calls_of(block))
         for index, data in withheld.items():
             pop = pops[index]
-            is_item = pop.end != _WHOLE
-            # For a list's item or a non-evictable value, the method would raise only after the block's other calls had been
-            # applied, so raise now. An evictable value merely counts as missing.
-            if is_atomic and (is_item or is_durable_value(data)):
-                raise cannot_load(pop.key.decode(errors="replace"), is_item=is_item)
+            # The method would raise only after the block's other calls had been applied, so raise now.
+            if is_atomic:
+                key = pop.key.decode(errors="replace")
+                if pop.end != _WHOLE:
+                    raise cannot_pop_item(key)
+                refuse_to_discard(key, data)
             calls[index] = ("remove", self._database, UNCOUNTED_KEY)  # changes nothing
         block_result = yield from self._plan((*block[:-1], calls))
         if is_atomic:
@@ -223,7 +222,8 @@ class DestructiveReads:
 
     def _put_back(self, pop: _Pop, result: Any) -> Steps[None]:
         """Undo a pop that has run, if its result cannot be loaded. If that fails, the error is only logged."""
-        if result is None:
+        # A collection cannot be put back. It is removed only if it was created after the peek.
+        if result is None or (pop.end == _WHOLE and result[TYPE_AT] in COLLECTION_TYPES):
             return
         # A pop with a count returns a list, and any other a single record or item.
         rows = list(result) if pop.number else [result]
@@ -279,7 +279,7 @@ def _predictable_pops(calls: Sequence[Call], pops: dict[int, _Pop]) -> Iterator[
 
 
 def _value_in(record: bytes) -> bytes | None:
-    """Return the record to load; None for a placeholder, an invalidated value or a collection, which ``pop`` just deletes."""
+    """Return the record to load; None for a placeholder or an invalidated value, which ``pop`` just deletes."""
     if type(record) is Current:
         return inner_record(record)
-    return None if record[TYPE_AT] == PLACEHOLDER or record[TYPE_AT] in COLLECTION_TYPES else record
+    return None if record[TYPE_AT] == PLACEHOLDER else record

@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from itertools import count
 
 import pytest
+from django.utils.functional import lazy
 from redis.exceptions import LockError, LockNotOwnedError
 
 from django_keyspace.backend import DjangoRedisCache, KeyspaceCache
@@ -151,10 +152,39 @@ def test_no_old_value_returns_after_an_ignored_outage():
         assert cache.get_many(["site:2", "a", "b", "n"]) == {"n": 1.5}
 
 
-@pytest.mark.parametrize("pattern", ["a[^1]", r"a\?"])
-@pytest.mark.parametrize("method", ["keys", "delete_pattern"])
-def test_keyspace_cache_warns_about_redis_patterns(make_cache, pattern, method, recwarn):
-    call = getattr(make_cache(KeyspaceCache), method)
-    call(r"a[!1][\]")
-    call(pattern)
-    assert [warning.filename for warning in recwarn if "DjangoRedisCache" in str(warning.message)] == [__file__]
+@pytest.mark.parametrize(
+    ("pattern", "expected"),
+    [
+        ("a[^1]", "-2?\\]^"),
+        ("a[!1]", "-2?\\]^"),
+        (r"a\?", "?"),
+        (r"a\\", "\\"),
+        (r"a[\]", "\\"),
+        (r"a[1\]]", "1]"),
+        (r"a[1\-3]", "-1"),
+        (r"a[\^1]", "1^"),
+        (r"\a1*", "1"),
+    ],
+)
+def test_keyspace_cache_understands_negations_and_escapes(make_cache, pattern, expected):
+    cache = make_cache(KeyspaceCache)
+    cache.set_many({f"a{character}": 1 for character in "-12?\\]^"})
+    assert cache.keys(pattern) == [f"a{character}" for character in expected]
+    assert cache.delete_pattern(pattern) == len(expected)
+
+
+@pytest.mark.parametrize("prefix", ["shop:live", 7, None, lazy(lambda: "shop", str)()])
+def test_a_prefix_may_have_colons_and_need_not_be_text(make_cache, prefix):
+    cache = make_cache(KEY_PREFIX=prefix)
+    cache.set("cart:7", 1, tags="prices")
+    assert (cache.keys("cart:*"), cache.get("cart:7")) == (["cart:7"], 1)
+    cache.invalidate_tags("prices")
+    assert cache.get("cart:7") is None
+
+
+def test_a_version_may_be_text(make_cache):
+    cache = make_cache(VERSION="2")
+    cache.set("city", "Rome")
+    assert (cache.incr_version("city"), cache.get("city", version=3)) == (3, "Rome")
+    with pytest.raises(ValueError, match="not a plain number"):
+        cache.incr_version("city", version="02")

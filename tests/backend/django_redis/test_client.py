@@ -191,9 +191,9 @@ def test_records_are_as_evictable_as_the_alias(make_cache, evictable):
     client.pipeline().set("f", 1).execute()
     client.setrange("g", 1, "x")
     client.eval("redis.call('SET', 'h', 1)", 0)
-    KeyspaceCache.clear(cache)  # deletes only evictable records
+    make_cache(KeyspaceCache).clear()  # deletes only evictable records
     assert client.dbsize() == (0 if evictable else 8)
-    cache.clear()
+    make_cache().clear()
     assert client.dbsize() == 0
 
 

@@ -63,6 +63,13 @@ def assert_same(name, ours, theirs, history):
         assert repr(ours) == repr(theirs), history[-20:]
 
 
+def their_cache(redis_url, params):
+    """Return django-redis' cache. It lists the right names for a prefix with a colon only if it is told how."""
+    colons = (KEY_SETTINGS | params)["KEY_PREFIX"].count(":")
+    reversal = {"REVERSE_KEY_FUNCTION": lambda key: key.split(":", 2 + colons)[-1]} if colons else {}
+    return RedisCache(redis_url, KEY_SETTINGS | reversal | params)
+
+
 def cache_call(random: Random, all_keys=KEYS, patterns=PATTERNS):
     pick = random.choice
     key, keys, value = pick(all_keys), random.sample(all_keys, random.randrange(5)), pick(VALUES)
@@ -100,7 +107,7 @@ def cache_call(random: Random, all_keys=KEYS, patterns=PATTERNS):
 @pytest.mark.parametrize("seed", SEEDS)
 def test_keys_values_and_expiries(seed, make_cache, redis_url, runner):
     random, params, history = Random(seed), SETTINGS[seed % len(SETTINGS)], []
-    ours, theirs = make_cache(**params), RedisCache(redis_url, KEY_SETTINGS | params)
+    ours, theirs = make_cache(**params), their_cache(redis_url, params)
     assert ours.clear() is theirs.clear()
     for _ in range(400):
         call = cache_call(random)
@@ -118,11 +125,13 @@ def test_long_keys(seed, make_cache, redis_url, runner):
     random = Random(seed)
     params = SETTINGS[seed % len(SETTINGS)]
     ours = make_cache(**params)
-    theirs = RedisCache(redis_url, KEY_SETTINGS | params)
+    theirs = their_cache(redis_url, params)
     theirs.clear()
     history = []
     for _ in range(300):
         call = cache_call(random, LONG_KEYS, LONG_PATTERNS)
+        if call[0] == "delete_pattern" and call[1][0].startswith("*") and call[1][0] != "*":
+            continue  # the lost ends decide, so ours deletes more: see test_patterns.py
         history.append(call)
         found = outcome(ours, *call, random.choice([None, runner]))
         expected = outcome(theirs, *call)

@@ -61,14 +61,14 @@ def test_short_keys_match_as_in_redis(make_cache, theirs, seed):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
-def test_no_pattern_deletes_a_long_key_that_redis_keeps(make_cache, theirs, seed):
+def test_no_pattern_leaves_a_long_key_that_redis_deletes(make_cache, theirs, seed):
     ours = make_cache()
     theirs.set_many(dict.fromkeys(LONG_KEYS, 1))
     for pattern in ["*[0-9]", "*[^a]", "*[0-9*", *random_patterns(seed)]:
         ours.set_many(dict.fromkeys(LONG_KEYS, 1))
         ours.delete_pattern(pattern)
         deleted = set(LONG_KEYS) - set(ours.get_many(LONG_KEYS))
-        assert deleted <= set(theirs.keys(pattern)), pattern
+        assert deleted >= set(theirs.keys(pattern)), pattern
 
 
 @pytest.mark.parametrize("shift", range(4))
@@ -78,7 +78,20 @@ def test_a_long_key_matches_by_its_beginning_wherever_it_is_cut(make_cache, shif
     for pattern in ("*", "user:**", "*:*🍐*", "[tu]ser?*"):
         assert len(cache.keys(pattern)) == 1, pattern
     for pattern in ("*sha256*", "*[0-9]*[0-9]*", "*🍐", "*[^n]"):
-        assert cache.delete_pattern(pattern) == 0, pattern
+        assert cache.keys(pattern) == [], pattern
+
+
+@pytest.mark.parametrize(
+    "pattern", ["token:*:en", "t?ken:*en*", f"token:{'x' * 980}*"], ids=["end", "middle", "prefix"]
+)
+def test_a_long_key_that_may_match_is_deleted_or_refused(make_cache, pattern):
+    cache, durable = make_cache(), make_cache(OPTIONS={"evictable": False})
+    matching, other = (f"{start}:{'x' * 1500}:en" for start in ("token", "report"))
+    cache.set_many({matching: 1, other: 1})
+    with pytest.raises(KeyTooLong, match="may match the long key"):
+        durable.delete_pattern(pattern)
+    assert cache.delete_pattern(pattern) == 1
+    assert cache.get_many([matching, other]) == {other: 1}
 
 
 @pytest.fixture

@@ -113,7 +113,9 @@ def compare(location: str, compute: Compute, timeout: object = 60, failing: str 
 )
 def test_values(store_folder: Path, options: dict[str, Any]) -> None:
     values = ["tea", "tea " * 1000, "\ud800", b"tea", 7, 2**70, 0.5, True, None, ("tea", "jam"), {1: Decimal(2)}]
-    for value in [*values, mark_safe("<b>"), LARGE, Unloadable(), len.__call__]:
+    if options.get("evictable", True):  # otherwise reading it raises
+        values.append(Unloadable())
+    for value in [*values, mark_safe("<b>"), LARGE, len.__call__]:
         compare(str(store_folder), lambda cache, value=value: value, **options)
 
 

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from django_keyspace.backend import KeyspaceCache
+from django_keyspace.exceptions import UnreadableRecord
 from django_keyspace.store.records.tag_records import TAG_PREFIX
 from tests.support.aliases import alias_params
 
@@ -86,7 +87,8 @@ def test_an_unreadable_record_that_is_not_evictable_stays(
 ) -> None:
     durable = KeyspaceCache(location, alias_params(serializer="json", evictable=False))
     durable.set("menu", ["only copy"])
-    assert get_or_set(cache, "menu", "new", **way) == "new"
+    with pytest.raises(UnreadableRecord, match="menu"):
+        get_or_set(cache, "menu", "new", **way)
     assert durable.get("menu") == ["only copy"]
 
 
