@@ -7,9 +7,14 @@ from typing import Any
 import msgpack
 
 
-def dump_msgpack(value: Any) -> bytes:
-    """Return a value's MessagePack. Raises TypeError, ValueError or OverflowError if it could not be loaded again."""
+def dump_msgpack(value: Any, limit_bytes: int) -> bytes:
+    """Return a value's MessagePack. Raises TypeError, ValueError or OverflowError if it could not be loaded again.
+
+    The caller refuses a payload of more than ``limit_bytes``, so that one is not loaded, which would take many times its size.
+    """
     payload: bytes = msgpack.packb(value, use_bin_type=True)
+    if len(payload) > limit_bytes:
+        return payload
     try:
         load_msgpack(payload)  # the library packs more than it can unpack, such as a frozen dict as a key
     except (TypeError, ValueError) as error:

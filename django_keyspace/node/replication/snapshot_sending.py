@@ -162,12 +162,14 @@ class SnapshotSending:
     def _send_messages(self, sending: _Sending, messages: list[SnapshotBegin | SnapshotChunk] | Exception) -> None:
         """Send a transfer's next messages. ``messages`` is an exception if the other thread could not produce them."""
         peer = sending.request.to
+        # The transfer may have ended while the other thread was reading, and the next one may have begun.
+        is_current = self._sendings.get(peer) is sending
         if isinstance(messages, Exception):
-            self._end_transfer(peer, arrived=False)
+            if is_current:
+                self._end_transfer(peer, arrived=False)
             self._warn_or_fail(f"Could not send a snapshot to {peer}", messages)
             return
-        # The transfer may have ended while the other thread was reading.
-        if self._sendings.get(peer) is not sending or sending.sender is None:
+        if not is_current or sending.sender is None:
             return
         for message in messages:
             if isinstance(message, SnapshotBegin):

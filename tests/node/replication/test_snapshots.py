@@ -510,6 +510,9 @@ def test_failure_to_send_or_build_is_reported_to_the_core(small: Cluster, monkey
     first = keeper.sending._sendings[follower.id]
     keeper.sending.send(request._replace(term=term + 1))
     assert keeper.sending._sendings[follower.id] is not first, "that of another term takes its place"
+    told.clear()
+    keeper.sending._send_messages(first, NoSpace("a late error"))
+    assert follower.id in keeper.sending._sendings and told == [], "the error of an ended transfer spares the next"
     keeper.sending.stop()
     keeper.sending.stop()
     small.run(1_000)

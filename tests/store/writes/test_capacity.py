@@ -205,6 +205,18 @@ def test_many_small_values_in_a_call_do_not_let_the_file_outgrow_the_limit(
 
 
 @pytest.mark.slow
+def test_many_small_values_in_a_call_evict_only_what_they_need(make_store: MakeStore) -> None:
+    store = make_store(max_bytes=16 * MIB)
+    draw = Random(1)
+    while not store.counters.evicted:
+        store.write("set_many", 0, [(b"%012d" % draw.randrange(10**12), val(b"x" * 2000)) for _ in range(20)], 600_000)
+    pages = store.read("status")["records"]
+    evicted = store.counters.evicted
+    store.write("set_many", 0, [(b"stock:%d" % number, val(b"1")) for number in range(750)], 600_000)
+    assert store.counters.evicted - evicted < 0.03 * pages
+
+
+@pytest.mark.slow
 def test_the_first_evictions_of_a_larger_store_stay_small(make_store: MakeStore, store_folder: Path) -> None:
     """Evictions write pages and grow the file. That must not trigger more evictions, which would grow it further."""
     store, value = make_store(max_bytes=32 * MIB), Random(1).randbytes(1_000)
