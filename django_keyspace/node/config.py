@@ -21,6 +21,7 @@ from django_keyspace.node.runtime_settings import (
     RuntimeSettings,
 )
 from django_keyspace.operations import DATABASES_DEFAULT, VALUE_BYTES_MAX_DEFAULT
+from django_keyspace.operations.durability import AUTO, store_durability
 from django_keyspace.protocol.addresses import PORT_DEFAULT, parse_listen
 from django_keyspace.protocol.frames import frame_bytes_max_for
 from django_keyspace.protocol.security import is_loopback
@@ -28,7 +29,7 @@ from django_keyspace.store.options import MAX_BYTES_DEFAULT, StoreOptions
 
 __all__ = ["PORT_DEFAULT", "NodeConfig", "format_address", "parse_listen", "parse_peer", "parse_size"]
 
-DURABILITY_DEFAULT: Final = "interval"
+DURABILITY_DEFAULT: Final = AUTO
 CONNECTIONS_MAX_DEFAULT: Final = 10_000
 LOG_FORMATS: Final = ("text", "json")
 SNAPSHOT_ENTRIES_DEFAULT: Final = RuntimeSettings().snapshot_entries
@@ -47,7 +48,8 @@ class NodeConfig:
         host: address to listen on; any but loopback requires a secret.
         port: port to listen on; 0 takes a free one.
         data: the data folder; created if it does not exist.
-        durability: ``commit``, ``interval`` or ``none``: see the store.
+        durability: ``auto``, ``commit``, ``interval`` or ``none``: see ``operations/durability.py``.
+        ports_durability: the durability that the clients of the ports ``redis``, ``kyoto`` and ``tyrant`` ask for.
         max_bytes: the size at which the store evicts entries or refuses writes.
         databases: number of databases.
         value_bytes_max: largest payload of a value.
@@ -87,6 +89,7 @@ class NodeConfig:
     port: int
     data: str
     durability: str = DURABILITY_DEFAULT
+    ports_durability: str = DURABILITY_DEFAULT
     max_bytes: int = MAX_BYTES_DEFAULT
     databases: int = DATABASES_DEFAULT
     value_bytes_max: int = VALUE_BYTES_MAX_DEFAULT
@@ -255,7 +258,7 @@ class NodeConfig:
     def store_options(self) -> StoreOptions:
         """Return the options of the node's store. Raises :class:`ConfigurationError` if they are invalid."""
         return StoreOptions(
-            durability=self.durability,
+            durability=store_durability(self.durability),
             databases=self.databases,
             max_bytes=self.max_bytes,
             value_bytes_max=self.value_bytes_max,
@@ -264,7 +267,8 @@ class NodeConfig:
 
     def standalone_store_options(self) -> StoreOptions:
         """Like :meth:`store_options`, for a node that is not part of a cluster."""
-        return replace(self.store_options(), keeps_checkpoint=self.durability == "interval")
+        options = self.store_options()
+        return replace(options, keeps_checkpoint=options.durability == "interval")
 
 
 def format_address(host: str, port: int) -> str:

@@ -55,7 +55,7 @@ def test_checks_run_with_djangos_own(settings: Any, tmp_path: Path) -> None:
         ({"zzz": 1}, "keyspace.E001"),
         ({"reverse_key_function": "no.such"}, "keyspace.E001"),
         ({"signed": False}, "keyspace.W001"),
-        ({"evictable": False}, "keyspace.W003"),
+        ({"evictable": False, "durability": "interval"}, "keyspace.W003"),
     ],
 )
 def test_options(check: Any, options: dict[str, Any], wanted: str) -> None:
@@ -192,7 +192,7 @@ def test_settings_that_would_be_misread(
     assert check("localhost") == ["keyspace.W008"]
     assert check("~/cache") == check("localhost:7080") == []
     settings.CACHES["default"] = {"BACKEND": BACKEND, "LOCATION": str(tmp_path / "x"), "OPTIONS": {"evictable": False}}
-    assert [message.id for message in checks.check_aliases()] == ["keyspace.W009", "keyspace.W003"]
+    assert [message.id for message in checks.check_aliases()] == ["keyspace.W009"]
 
 
 @pytest.mark.parametrize("name", ["durability", "DATABASE", "TIMEOUTS", "Location", "OPTION"])

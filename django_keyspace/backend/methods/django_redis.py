@@ -18,6 +18,7 @@ from django_keyspace.backend.arguments.patterns import KeyMatcher, parse_glob
 from django_keyspace.backend.arguments.timeouts import (
     Timeout,
     duration_ms,
+    seconds_of_moment_ms,
 )
 from django_keyspace.backend.methods.base import CacheMethods
 from django_keyspace.backend.sync_async.twins import twins
@@ -83,7 +84,7 @@ class DjangoRedisMethods(CacheMethods):
     def _pexpire_at(self, key: Any, when: datetime | int, version: Any = None) -> Steps[bool]:
         """Let a key expire at a datetime, or at a number of milliseconds since the epoch. Returns True if the key exists."""
         when = plain_number(when)
-        moment = when / 1000 if type(when) is int else when
+        moment = seconds_of_moment_ms(when) if type(when) is int else when
         return (yield from ops.touch(self._database, self._key(key, version), self._deadline(moment)))
 
     pexpire_at, apexpire_at = twins(_pexpire_at)

@@ -10,6 +10,7 @@ from django_keyspace.dialects.kyoto import records
 from django_keyspace.dialects.kyoto.records import Encoding, Refused, Row
 from django_keyspace.exceptions import InvalidArgument, KeyspaceError
 from django_keyspace.operations import AFTER, Limits, check_key, ops
+from django_keyspace.operations.durability import SYNCHRONIZE
 from django_keyspace.operations.range_scans import RangeScan
 from django_keyspace.operations.searches import match_regex
 from django_keyspace.operations.steps import Steps
@@ -149,6 +150,9 @@ class MiscCommands:
     def _vanish(self, arguments: Words) -> Steps[None]:
         yield from ops.clear(self._database, True)
 
+    def _sync(self, arguments: Words) -> Steps[None]:
+        yield SYNCHRONIZE
+
     def _error(self, arguments: Words) -> Words:
         return [self._last_error.encode()]
 
@@ -204,6 +208,7 @@ COMMANDS: Final[dict[str, tuple[Callable[[MiscCommands, Words], Words | Steps[Wo
     "iternext": (MiscCommands._iternext, 0),
     "vanish": (MiscCommands._vanish, 0),
     "error": (MiscCommands._error, 0),
-    **dict.fromkeys(("sync", "optimize", "cacheclear", "defrag"), (MiscCommands._no_op, 0)),
+    "sync": (MiscCommands._sync, 0),
+    **dict.fromkeys(("optimize", "cacheclear", "defrag"), (MiscCommands._no_op, 0)),
 }
 """The function of each command, and the number of arguments that it requires."""

@@ -336,6 +336,14 @@ def info(session: Session, arguments: Sequence[bytes]) -> Steps[object]:
     return Verbatim("\r\n".join(section_texts))
 
 
+def _append_fsync(session: Session, store_durability: str) -> str:
+    """Return Redis' word for when this client's writes reach the disk."""
+    replies = None if session.service is None else session.service.synced_replies
+    if replies is not None and replies.rule_for_port(evictable=bool(session.flags & EVICTABLE)).syncs_every_write:
+        return "always"
+    return {"commit": "always", "interval": "everysec"}.get(store_durability, "no")
+
+
 def _eviction_policy(session: Session) -> str:
     return "allkeys-lfu" if session.flags & EVICTABLE else "noeviction"
 
@@ -397,7 +405,7 @@ def config(session: Session, arguments: Sequence[bytes]) -> Steps[object]:
         "proto-max-bulk-len": str(session.limits.value_bytes_max),
         "save": "",
         "appendonly": "yes",
-        "appendfsync": {"commit": "always", "interval": "everysec"}.get(store_status["durability"], "no"),
+        "appendfsync": _append_fsync(session, store_status["durability"]),
     }
     patterns = [pattern.decode("latin-1").lower() for pattern in arguments[1:]]
     return {

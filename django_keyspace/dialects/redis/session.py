@@ -38,6 +38,7 @@ class Service(Protocol):
     secret: bytes | None
     connections_max: int
     metrics: Any
+    synced_replies: Any
 
     def members(self) -> Members:
         """Return the result of the operation ``members``."""

@@ -17,6 +17,7 @@ from django_keyspace.exceptions import InvalidArgument, Overloaded
 from django_keyspace.node.kyoto.binary import run_script
 from django_keyspace.node.kyoto.http import Pairs
 from django_keyspace.operations import INT64_MAX, INT64_MIN, Expire, Limits, Value, ops
+from django_keyspace.operations.durability import SYNCHRONIZE
 from django_keyspace.operations.range_scans import RangeScan
 from django_keyspace.operations.searches import count_keys, match_regex, match_similar
 from django_keyspace.operations.steps import Steps
@@ -141,6 +142,12 @@ def _no_op(call: RpcCall) -> Steps[Pairs]:
     call.database  # noqa: B018 - raises if there is none
     return {}
     yield  # never reached: makes this a generator, as its caller expects
+
+
+def _synchronize(call: RpcCall) -> Steps[Pairs]:
+    call.database  # noqa: B018 - raises if there is none
+    yield SYNCHRONIZE
+    return {}
 
 
 def _report(call: RpcCall) -> Steps[Pairs]:
@@ -366,7 +373,7 @@ CALLS: Final[dict[str, Function]] = {
     "report": _report,
     "status": _status,
     "clear": _clear,
-    "synchronize": _no_op,
+    "synchronize": _synchronize,
     "vacuum": _no_op,
     "play_script": _play_script,
     "set": _store("always", ""),

@@ -17,7 +17,7 @@ from typing import Any, Protocol, cast
 from django_keyspace.exceptions import KeyspaceError, Overloaded
 from django_keyspace.node.kyoto.feeding import Request
 from django_keyspace.node.server.base_connection import BaseConnection
-from django_keyspace.node.server.foreign_calls import StepRunner
+from django_keyspace.node.server.foreign_calls import HeldReply, StepRunner
 from django_keyspace.node.server.interfaces import Service
 from django_keyspace.node.server.output_memory import OUTPUT_BYTES_HIGH
 from django_keyspace.protocol.frames import ClientHello
@@ -145,6 +145,9 @@ class DialectConnection(BaseConnection):
 
         ``reply`` is the encoded reply, or the unexpected exception that the request has raised.
         """
+        if isinstance(reply, HeldReply):
+            reply.hold(partial(self._release_reply, reply.reply))
+            return
         if not isinstance(reply, bytes):
             logger.error("Unexpected error in a %s request", self._dialect.name, exc_info=cast("Exception", reply))
             reply = self._dialect.refusal(KeyspaceError("The node failed. See its log."))
@@ -160,6 +163,15 @@ class DialectConnection(BaseConnection):
             self._end_silent_writes(1)
         self._in_flight = 0
         self._owes_reply = False
+
+    def _release_reply(self, reply: object, sync_error: KeyspaceError | None) -> None:
+        """Queue a reply that has waited for the disk."""
+        if sync_error is None:
+            self._on_request_done(reply)
+        else:
+            self._on_request_done(self._dialect.refusal(sync_error))
+            self.leave(sync_error)  # a refusal has one form for all commands, so the client may wait for more of it
+        self._service.unflushed.add(self)
 
     def _end_silent_writes(self, number: int) -> None:
         """Count silent writes as ended, and let the waiting connections check again."""

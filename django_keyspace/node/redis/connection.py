@@ -20,8 +20,8 @@ from django_keyspace.dialects.redis.session import Listener, Session
 from django_keyspace.dialects.redis.table import Context
 from django_keyspace.dialects.redis.values import EVICTABLE
 from django_keyspace.exceptions import KeyspaceError, Overloaded, ProtocolError
-from django_keyspace.node.server.base_connection import HANDSHAKE_TIMEOUT_S, BaseConnection
-from django_keyspace.node.server.foreign_calls import StepRunner
+from django_keyspace.node.server.base_connection import BYTES_IN_FLIGHT_MAX, HANDSHAKE_TIMEOUT_S, BaseConnection
+from django_keyspace.node.server.foreign_calls import HeldReply, StepRunner
 from django_keyspace.node.server.interfaces import Service
 from django_keyspace.node.server.output_memory import OUTPUT_BYTES_HIGH
 from django_keyspace.operations.steps import Steps
@@ -30,6 +30,7 @@ from django_keyspace.store.records.record import REDIS_KEY
 
 _OVERLAPPING: Final = ("read", "write")
 """Kinds of commands that may be in flight together with others of the same kind."""
+_SLOT_BYTES: Final = 512
 BYTES_BEHIND_WAITER_MAX: Final = 1024 * 1024
 """What a client may send during a blocking pop. Reading goes on meanwhile, since only that shows that a client has left."""
 
@@ -40,11 +41,14 @@ class RedisConnection(BaseConnection):
     def __init__(self, service: Service, listener: Listener, loop: asyncio.AbstractEventLoop, flags: int) -> None:
         super().__init__(service, loop)
         self._reader = RequestReader(service.hello.frame_bytes_max)
-        self._runner = StepRunner(service, self, loop)
+        self._runner = StepRunner(service, self, loop, evictable=bool(flags & EVICTABLE))
         context = Context(0, service.limits, service.store.log_time_ms, flags=flags)
         self._session = Session(listener, self.peer, context, lambda: self._input_ended)
         self._backlog: deque[RedisRequest] = deque()
         self._replies: deque[list[bytes]] = deque()  # a slot for each request, empty until its reply is ready
+        self._unqueued_bytes = (
+            0  # the memory of the replies that are ready, but wait for the disk or for an earlier one
+        )
         self._kind_in_flight = ""
         self._is_in_blocking_pop = False  # from the start of a blocking pop to its reply
         # How much the client has sent during blocking pops: see BYTES_BEHIND_WAITER_MAX.
@@ -90,7 +94,8 @@ class RedisConnection(BaseConnection):
         while backlog and not self._is_in_blocking_pop and self._may_serve():
             kind = session.kind_of(backlog[0])
             # Only a run of plain reads, or of plain writes, may overlap, since the node keeps those in order.
-            if self._in_flight and (kind != self._kind_in_flight or kind not in _OVERLAPPING):
+            # A command whose reply waits for the disk has finished, so the writes of a pipeline share their syncs.
+            if self._in_flight > self._delayed_replies and (kind != self._kind_in_flight or kind not in _OVERLAPPING):
                 return
             # False means that the node is full, and has disconnected the client.
             if not self._admit_if_authenticated():
@@ -102,7 +107,9 @@ class RedisConnection(BaseConnection):
             self._is_in_blocking_pop = kind == "multistep" and request[0].lower() in COMMAND_NAMES
             self._start_command(session.execute(request), sum(map(len, request)))
             if session.is_leaving:
-                self.close()
+                # make_progress() closes the connection after the last reply.
+                self._input_ended = self._leaving = True
+                backlog.clear()
             elif self._reader.is_restricted and self._admit_if_authenticated():
                 # Before authentication, the reader returns one request at a time. Fetch the next from its buffer.
                 self._parse(b"")
@@ -138,6 +145,9 @@ class RedisConnection(BaseConnection):
         """
         self._in_flight -= 1
         self._in_flight_bytes -= size_bytes
+        hold = None
+        if isinstance(reply, HeldReply):
+            reply, hold = reply
         if isinstance(reply, Waiter):
             if self._bytes_sent_during_pop <= BYTES_BEHIND_WAITER_MAX:
                 # The next attempt gets a new slot. The pause is not in flight, so it does not delay closing.
@@ -160,12 +170,39 @@ class RedisConnection(BaseConnection):
                 self._service.output_budget.require_room(reply_bytes)
         except (TypeError, ValueError, MemoryError, Overloaded) as error:
             parts = [encode(error_reply(error), version)]
+        self._unqueued_bytes += _memory_of(parts)
+        if hold is None:
+            self._fill_slot(slot, parts)
+            return
+        self._in_flight += 1
+        self._delayed_replies += 1
+        hold(partial(self._release_reply, slot, parts, version))
+
+    def _release_reply(
+        self, slot: list[bytes], parts: list[bytes], version: int, sync_error: KeyspaceError | None
+    ) -> None:
+        """Put a reply that has waited for the disk into its slot."""
+        self._in_flight -= 1
+        self._delayed_replies -= 1
+        if sync_error is not None:
+            self._unqueued_bytes -= _memory_of(parts)
+            parts = [encode(error_reply(sync_error), version)]
+            self._unqueued_bytes += _memory_of(parts)
+        self._fill_slot(slot, parts)
+        self._service.unflushed.add(self)
+
+    def _fill_slot(self, slot: list[bytes], parts: list[bytes]) -> None:
+        """Put a reply into its slot, and queue the replies that no earlier command holds back."""
         slot += parts
         # The slots are in the order of the commands. An empty one holds back those behind it.
         replies = self._replies
         while replies and replies[0]:
+            self._unqueued_bytes -= _memory_of(replies[0])
             for part in replies.popleft():
                 self._queue_output(part)
+
+    def _may_serve(self) -> bool:
+        return self._unqueued_bytes < BYTES_IN_FLIGHT_MAX and super()._may_serve()
 
     def _has_backlog(self) -> bool:
         """Return whether commands are waiting. A few behind a blocking pop do not count, so that reading goes on."""
@@ -180,6 +217,11 @@ class RedisConnection(BaseConnection):
         if isinstance(reason, Overloaded):
             return encode(ErrorReply("ERR max number of clients reached"), 2)
         return encode(ErrorReply(f"ERR Protocol error: {reason}"), 2) if isinstance(reason, ProtocolError) else b""
+
+
+def _memory_of(parts: list[bytes]) -> int:
+    """Estimate the memory that an encoded reply takes while it waits."""
+    return _SLOT_BYTES + sum(map(len, parts))
 
 
 def redis_factory(

@@ -44,7 +44,8 @@ class _DelayedReply:
     since_s: float
 
 
-def _longest_delay_s(timeout_ms: int | None) -> float:
+def longest_delay_s(timeout_ms: int | None) -> float:
+    """Return for how long a node may delay a reply on purpose, given the client's timeout if that is known."""
     if timeout_ms is None:
         timeout_ms = UNKNOWN_TIMEOUT_MS
     return min(TIMEOUT_SHARE * timeout_ms / 1000, DELAY_S_MAX)
@@ -88,7 +89,7 @@ class WriteThrottle:
             timeout_ms: the client's timeout, if it is known.
         """
         bytes_per_s: float = BYTES_PER_S
-        max_delay_s = _longest_delay_s(timeout_ms)
+        max_delay_s = longest_delay_s(timeout_ms)
         has_backlog = self._observe_backlog()
         if not has_backlog:
             # The ramp begins when the backlog was last seen, and lasts _ramp_s.

@@ -39,20 +39,30 @@ class TimedDisk:
         self.backlog_bytes = 0
         self.now_s = 0.0
         self.page_numbers = itertools.count()
+        self.latency_s = 0.001
+        save_checkpoint = checkpoints.save_checkpoint
+
+        def save_slowly(*arguments: Any) -> None:
+            self.now_s += self.latency_s
+            save_checkpoint(*arguments)
+
+        monkeypatch.setattr(checkpoints, "save_checkpoint", save_slowly)
         monkeypatch.setattr(Environment, "sync", self.sync)
         monkeypatch.setattr(checkpoints, "steady_s", lambda: self.now_s)
 
     def sync(self) -> None:
-        self.now_s += 0.001 + self.backlog_bytes / self.bytes_per_s
+        self.now_s += self.latency_s + self.backlog_bytes / self.bytes_per_s
         self.backlog_bytes = 0
 
     def cache_pages(self, number: int) -> int:
-        """Write to the cache, and return the largest backlog in bytes."""
+        """Write to the cache, sync when a node would pace its writer, and return the largest backlog in bytes."""
         largest_bytes = 0
         for _ in range(number):
             put(self.store, b"page:%d" % next(self.page_numbers), PAGE)
             self.backlog_bytes += len(PAGE)
             largest_bytes = max(largest_bytes, self.backlog_bytes)
+            if self.store.is_ahead_of_disk():
+                self.store.protect_commits()
         return largest_bytes
 
 
@@ -84,6 +94,19 @@ def test_the_backlog_grows_again_when_the_disk_recovers(store: Store, monkeypatc
     assert MIB / 2 < disk.cache_pages(20) < 1.1 * MIB
     disk.bytes_per_s = 500 * MIB
     assert disk.cache_pages(130) > 5 * MIB
+
+
+def test_a_high_latency_is_not_taken_for_a_low_speed(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    disk = TimedDisk(store, monkeypatch, 500 * MIB)
+    disk.latency_s = 0.6
+    assert disk.cache_pages(130) > 5 * MIB
+
+
+def test_the_store_itself_lets_no_write_wait_within_its_budget(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Environment, "sync", fail)
+    for number in range(100):
+        put(store, b"page:%d" % number, PAGE)
+    assert store.is_ahead_of_disk() and not store.next_write_may_sync()
 
 
 def test_a_new_block_of_ids_does_not_make_the_disk_look_fast(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:

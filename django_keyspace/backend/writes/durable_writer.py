@@ -1,0 +1,134 @@
+"""Makes a record non-evictable before a durable alias changes it.
+
+Writes such as ``incr``, ``touch`` and those of collections keep a record's flags. A record that a cache has left would therefore
+stay evictable. The store cannot change that rule, since the members of a cluster must apply a write alike, whatever their
+release. So the alias reads the records first, and rewrites the evictable ones with a ``cas`` that every release knows.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, Final
+
+from django_keyspace.backend.values.codec import signing_key_index
+from django_keyspace.client.embedded import Engine
+from django_keyspace.operations import BLOCKS, KEEP, Call, collections, created_keys, named_keys, safe_read
+from django_keyspace.operations.steps import Steppable, Steps
+from django_keyspace.store.records.record import (
+    FLAGS_AT,
+    REDIS_KEY,
+    TYPE_AT,
+    Flag,
+    is_signed,
+    payload_of,
+    unchanged,
+)
+from django_keyspace.store.records.tag_records import RESERVED_PREFIX, UNCOUNTED_KEY, is_tagged
+
+_KEEP_FLAGS: Final = frozenset(
+    {"incr", "incr_float", "append", "touch", "rename", "set_expiry", "remove_expiry", "collection_write"}
+)
+"""The writes that leave the flags of an existing record as they are."""
+_MAY_KEEP_FLAGS: Final = _KEEP_FLAGS | BLOCKS
+_ATTEMPTS: Final = 5
+"""How often a record is rewritten while others keep changing it."""
+
+
+def should_become_durable(key: bytes, record: bytes) -> bool:
+    """Return whether a record is evictable, and is neither a lock, nor part of the tags, nor unreadable for this site."""
+    flags = record[FLAGS_AT]
+    if not flags & Flag.EVICTABLE or flags & Flag.LEASE:
+        return False
+    if key.startswith(RESERVED_PREFIX) or is_tagged(record):
+        return False
+    # An unreadable value is a miss while it is evictable, and would become an error.
+    return not is_signed(record) or signing_key_index(record) is not None
+
+
+def make_durable_call(database: int, key: bytes, record: bytes) -> Call:
+    """Return the write that makes a record non-evictable, unless it has changed since it was read.
+
+    Only its header changes, so a large collection keeps its pages.
+    """
+    flags = record[FLAGS_AT] & ~int(Flag.EVICTABLE | Flag.OVERLAID)
+    if not flags & Flag.COMPRESSED:
+        flags &= ~REDIS_KEY  # an append has left this bit of a compressed value, which would now read as that mark
+    value = (record[TYPE_AT], flags, payload_of(record))
+    return ("cas", database, unchanged(key, record), value, KEEP)
+
+
+class DurableWriterEngine(Steppable):
+    """Wraps the engine of an alias that is not evictable.
+
+    Arguments:
+        database: that of the alias. The counter of fencing tokens, for example, is in another one.
+    """
+
+    def __init__(self, engine: Engine, database: int) -> None:
+        self._engine = engine
+        self._database = database
+        self.reads_inline = engine.reads_inline
+        self.read = engine.read
+        self.close = engine.close
+
+    def write(self, name: str, *arguments: Any) -> Any:
+        """Run a write. Raises KeyspaceError."""
+        return self.execute(name, *arguments) if name in _MAY_KEEP_FLAGS else self._engine.write(name, *arguments)
+
+    def execute(self, name: str, *arguments: Any) -> Any:
+        """Run an operation. Raises KeyspaceError."""
+        if name in _MAY_KEEP_FLAGS:
+            return self._run(self._write_durably((name, *arguments)))
+        return self._engine.execute(name, *arguments)
+
+    async def aexecute(self, name: str, *arguments: Any) -> Any:
+        """Async version of :meth:`execute`."""
+        if name in _MAY_KEEP_FLAGS:
+            return await self._arun(self._write_durably((name, *arguments)))
+        return await self._engine.aexecute(name, *arguments)
+
+    def _execute(self, call: Call) -> Any:
+        return self._engine.execute(*call)
+
+    async def _aexecute(self, call: Call) -> Any:
+        return await self._engine.aexecute(*call)
+
+    def _write_durably(self, call: Call) -> Steps[Any]:
+        """Make the records of a write non-evictable, run it, and return its result."""
+        keys = list(dict.fromkeys(self._keys_that_keep_flags(call)))
+        for _ in range(_ATTEMPTS if keys else 0):
+            rewrites = yield from self._rewrites_for(keys)
+            if not rewrites:
+                break
+            if call[0] == "atomic":
+                # The block's conditions may name the records' revisions, so the rewrites have to follow them.
+                _, conditions, calls = call
+                is_applied, results = yield ("atomic", conditions, [*rewrites, *calls])
+                return is_applied, results[len(rewrites) :] if is_applied else results
+            # The next round finds those that another writer has changed meanwhile.
+            yield ("batch", rewrites)
+        return (yield call)
+
+    def _rewrites_for(self, keys: list[bytes]) -> Steps[list[Call]]:
+        """Read some keys, and return the writes that make their records non-evictable."""
+        records, _, _, _ = yield safe_read(("get_many", self._database, [*keys, UNCOUNTED_KEY]))
+        return [
+            make_durable_call(self._database, key, record)
+            for key, record in zip(keys, records, strict=False)
+            if record is not None and should_become_durable(key, record)
+        ]
+
+    def _keys_that_keep_flags(self, call: Call) -> Iterator[bytes]:
+        """Yield the keys whose records a write may change without replacing their flags."""
+        name = call[0]
+        if name in BLOCKS:
+            for inner_call in call[-1]:
+                yield from self._keys_that_keep_flags(inner_call)
+        elif name not in _KEEP_FLAGS or call[1] != self._database:
+            return
+        elif name == "rename":
+            yield call[2]  # the record under the new key is replaced
+        elif name == "collection_write" and call[2] in collections.COMBINING:
+            yield from created_keys(call)  # the other keys are only read
+        else:
+            yield from named_keys(call) or ()
