@@ -7,9 +7,10 @@ fragments, sessions and invalidations. Locks and models do not use the cache's m
 from __future__ import annotations
 
 import asyncio
+import os
 import threading
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from typing import Any, Final
 
@@ -46,10 +47,35 @@ class WriteGuard:
         # Aliases that differ only in their keys share their state.
         if cache.key_prefix != self._cache.key_prefix:
             return False
+        return self._is_caller_inside()
+
+    def _is_caller_inside(self) -> bool:
         if self._task is None:
             return threading.get_ident() == self._thread_id
         # Code without a task that has this context was called by the block's task, through sync_to_async().
         return _current_task() in (self._task, None)
+
+
+class TransactionGuard(WriteGuard):
+    """The guard of ``kv.atomic()``. Like that block, it follows the context into tasks, but not into forked children.
+
+    Attributes:
+        join: makes an inner ``cache.atomic()`` block a part of the transaction, for as long as its result is entered.
+    """
+
+    def __init__(self, cache: Any, join: Callable[[Any], AbstractContextManager[None]]) -> None:
+        super().__init__(cache)
+        self.join = join
+        self._process_id = os.getpid()
+
+    def _is_caller_inside(self) -> bool:
+        return os.getpid() == self._process_id
+
+
+def transaction_guard(cache: object) -> TransactionGuard | None:
+    """Return the guard of the ``kv.atomic()`` block that the caller has open on this cache's alias, or None."""
+    guards = (guard for guard in write_guards() if isinstance(guard, TransactionGuard) and guard.covers(cache))
+    return next(guards, None)
 
 
 def _current_task() -> asyncio.Task[Any] | None:

@@ -40,6 +40,10 @@ class DeferredInvalidation:
         self._has_run = True
         self.invalidate(self.names)
 
+    def concerns(self, names: Collection[str]) -> bool:
+        """Return whether the transaction has changed one of these tags."""
+        return not self.names.isdisjoint(names)
+
     def is_waiting(self) -> bool:
         """Return whether the transaction has neither committed nor rolled back."""
         return not self._has_run and in_transaction(self.connection) and self._is_registered()
@@ -190,6 +194,11 @@ def _prune_waiting() -> tuple[DeferredInvalidation, ...]:
     waiting = tuple(invalidation for invalidation in _deferred.get() if invalidation.is_waiting())
     _deferred.set(waiting)
     return waiting
+
+
+def watch(invalidation: DeferredInvalidation) -> None:
+    """Add the invalidation of a transaction that is not a database's to those of this context."""
+    _deferred.set((*_prune_waiting(), invalidation))
 
 
 def defer(connection: Any, names: Collection[str], invalidate: Invalidate) -> DeferredInvalidation:

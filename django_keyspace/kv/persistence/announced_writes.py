@@ -33,10 +33,24 @@ class AnnouncedWrite:
         try:
             result = self.storage._run(self.write)
         except UnknownOutcome as error:
-            signals.outcome_unknown.send(error=error, **self.arguments)
+            self.announce(error)
             raise
-        self.signal.send(**self.arguments)
+        self.announce()
         return result
+
+    def announce(self, error: UnknownOutcome | None = None) -> None:
+        """Send the signal, or ``outcome_unknown`` after such an error. A transaction calls this after its commit."""
+        if error is None:
+            self.signal.send(**self.arguments)
+        else:
+            signals.outcome_unknown.send(error=error, **self.arguments)
+
+    async def aannounce(self, error: UnknownOutcome | None = None) -> None:
+        """Async version of :meth:`announce`."""
+        if error is None:
+            await self._send(self.signal)
+        else:
+            await self._send(signals.outcome_unknown, error=error)
 
     async def arun(self) -> bool:
         """Async version of :meth:`run`."""
@@ -46,9 +60,9 @@ class AnnouncedWrite:
         try:
             result = await self.storage._arun(self.write)
         except UnknownOutcome as error:
-            await self._send(signals.outcome_unknown, error=error)
+            await self.aannounce(error)
             raise
-        await self._send(self.signal)
+        await self.aannounce()
         return result
 
     async def _send(self, signal: signals.ModelSignal, **more: object) -> None:

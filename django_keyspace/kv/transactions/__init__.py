@@ -1,0 +1,1 @@
+"""``kv.atomic()``: optimistic transactions, which collect their reads and writes in memory and commit with one call."""

@@ -1,0 +1,345 @@
+"""``kv.atomic()`` and ``kv.on_commit()``."""
+
+from __future__ import annotations
+
+import functools
+import logging
+import time
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from contextvars import ContextVar
+from typing import Any, Final, TypeVar, cast, overload
+
+from asgiref.sync import iscoroutinefunction
+
+from django_keyspace._platform import steady_s
+from django_keyspace._utils.quoting import shown
+from django_keyspace.backend.aliases import keyspace_cache
+from django_keyspace.backend.batch import Atomic
+from django_keyspace.backend.direct_writes import TransactionGuard, is_guarded
+from django_keyspace.backend.sync_async.shielding import call_in_thread, run_to_completion
+from django_keyspace.client.timers import asleep
+from django_keyspace.exceptions import InvalidArgument, NotSupported, UnknownOutcome
+from django_keyspace.kv.errors import Conflict
+from django_keyspace.kv.persistence.indexed_writes import limited_attempts, pause_after_loss_s
+from django_keyspace.kv.persistence.rollbacks import warn_on_rollback
+from django_keyspace.kv.transactions.commit import Commit
+from django_keyspace.kv.transactions.key_calls import KeyCalls
+from django_keyspace.kv.transactions.transaction import Transaction, open_transaction
+from django_keyspace.operations import MODELS_BASE
+
+logger = logging.getLogger("django_keyspace.kv")
+
+Function = TypeVar("Function", bound=Callable[..., Any])
+
+
+class _Outermost:
+    """An outermost block, which begins a transaction and commits it."""
+
+    def __init__(self, alias: str, is_repeated: bool) -> None:
+        cache = keyspace_cache(alias)
+        if is_guarded(cache):
+            raise NotSupported(
+                "kv.atomic() would commit inside cache.atomic(), and would not be part of that block. Make kv.atomic() "
+                "the outer block."
+            )
+        self.transaction = Transaction(alias, MODELS_BASE + cache._alias_state.config.database, is_repeated)
+        self.keys = KeyCalls(cache, self.transaction)
+        self.commit = Commit(cache, self.transaction)
+        self._cache = cache
+        self._errors: list[Exception] = []
+
+    def __enter__(self) -> Atomic:
+        self._guard = TransactionGuard(self._cache, self.keys.joined_by)
+        _keys.set(self.keys)
+        self.transaction.begin()
+        return self.keys
+
+    def _close(self) -> None:
+        self.transaction.close()
+        self.keys._close()
+        self._guard.close()
+        _keys.set(None)
+
+    def __exit__(self, kind: type[BaseException] | None, error: Any, traceback: Any) -> None:
+        self._close()
+        if kind is not None:
+            self.transaction.roll_back()
+            return
+        announcements = list(self.transaction.announcements)  # a rollback empties the list
+        try:
+            with self._rolling_back_on_error():
+                outcome = self.commit._run(self.commit.steps(self.keys._call_to_commit()))
+                self._finish(outcome)
+        except UnknownOutcome as unknown:
+            for announcement in announcements:
+                with self._keeping_errors():
+                    announcement.announce(unknown)
+            raise
+        for announcement in announcements:
+            with self._keeping_errors():
+                announcement.announce()
+        with self._keeping_errors():
+            self._run_callbacks()
+        self._raise_first_error()
+
+    async def __aenter__(self) -> Atomic:
+        return self.__enter__()
+
+    async def __aexit__(self, kind: type[BaseException] | None, error: Any, traceback: Any) -> None:
+        self._close()
+        if kind is not None:
+            self.transaction.roll_back()
+            return
+        await run_to_completion(self._acommit())
+
+    async def _acommit(self) -> None:
+        announcements = list(self.transaction.announcements)
+        try:
+            with self._rolling_back_on_error():
+                outcome = await self.commit._arun(self.commit.steps(self.keys._call_to_commit()))
+                self._finish(outcome)
+        except UnknownOutcome as unknown:
+            for announcement in announcements:
+                with self._keeping_errors():
+                    await announcement.aannounce(unknown)
+            raise
+        for announcement in announcements:
+            with self._keeping_errors():
+                await announcement.aannounce()
+        if self.transaction.callbacks:
+            with self._keeping_errors():
+                await call_in_thread(self._run_callbacks)
+        self._raise_first_error()
+
+    @contextmanager
+    def _rolling_back_on_error(self) -> Iterator[None]:
+        try:
+            self.transaction.refuse_overlapping_tasks()
+            yield
+        except Exception as error:
+            if not self.transaction.is_committed:
+                raise
+            self._errors.append(error)  # such as a reply that cannot be loaded; the writes still need their signals
+        finally:
+            if not self.transaction.is_committed:
+                self.transaction.roll_back()
+
+    def _finish(self, outcome: tuple[bool, Any]) -> None:
+        """Resolve the replies of the calls on keys. Raises ConditionFailed if one of their conditions did not hold."""
+        if self.transaction.is_committed:
+            for storage in self.transaction.schemas:
+                warn_on_rollback(storage.meta.label)
+        self.keys._finish(outcome)
+
+    def _run_callbacks(self) -> None:
+        for callback in self.transaction.callbacks:
+            callback()
+
+    @contextmanager
+    def _keeping_errors(self) -> Iterator[None]:
+        """Put off an error, so that a failing receiver does not keep other objects' tags from being invalidated."""
+        try:
+            yield
+        except Exception as error:
+            self._errors.append(error)
+
+    def _raise_first_error(self) -> None:
+        if not self._errors:
+            return
+        first_error, *later_errors = self._errors
+        for error in later_errors:
+            logger.error("A further error has followed the commit of a kv.atomic() block: %r", error, exc_info=error)
+        first_error.add_note("The kv.atomic() block was committed before this error.")
+        raise first_error
+
+
+class _Inner:
+    """A block inside another, which is a savepoint."""
+
+    def __init__(self, transaction: Transaction, keys: KeyCalls) -> None:
+        self._savepoint: AbstractContextManager[None] = transaction.savepoint()
+        self._keys = keys
+
+    def __enter__(self) -> Atomic:
+        self._savepoint.__enter__()
+        return self._keys
+
+    def __exit__(self, kind: type[BaseException] | None, error: Any, traceback: Any) -> None:
+        self._savepoint.__exit__(kind, error, traceback)
+
+    async def __aenter__(self) -> Atomic:
+        return self.__enter__()
+
+    async def __aexit__(self, kind: type[BaseException] | None, error: Any, traceback: Any) -> None:
+        self.__exit__(kind, error, traceback)
+
+
+_keys: Final[ContextVar[KeyCalls | None]] = ContextVar("django_keyspace_key_calls", default=None)
+_entered: Final[ContextVar[tuple[_Outermost | _Inner, ...]]] = ContextVar("django_keyspace_blocks", default=())
+"""The blocks of the open ``with`` statements. Like Django's, one ``atomic()`` object may serve several at once."""
+
+
+def _make_block(alias: str, is_repeated: bool = False) -> _Outermost | _Inner:
+    transaction = open_transaction()
+    if transaction is None:
+        return _Outermost(alias, is_repeated)
+    if transaction.alias != alias:
+        raise NotSupported(
+            f"kv.atomic(using={alias!r}) cannot be part of kv.atomic(using={transaction.alias!r}), because a commit "
+            "covers one alias. Open it after that block, or in kv.on_commit()."
+        )
+    return _Inner(transaction, cast(KeyCalls, _keys.get()))
+
+
+class _Retries:
+    """Decides whether a function runs again, by the limits and pauses of a single write."""
+
+    def __init__(self, alias: str) -> None:
+        timeout_ms = keyspace_cache(alias)._alias_state.config.timeout_ms
+        self._attempts = limited_attempts(timeout_ms, "the data of a kv.atomic() block")
+        self._losses = 0
+        self._began_s = 0.0
+
+    def begin_attempt(self) -> None:
+        """Raise Conflict if the attempts are used up."""
+        next(self._attempts)
+        self._began_s = steady_s()
+
+    def pause_s(self) -> float:
+        """Count a lost attempt, and return how long to wait before the next."""
+        self._losses += 1
+        return pause_after_loss_s(self._losses, steady_s() - self._began_s)
+
+
+def _has_lost(block: _Outermost | _Inner, error: Conflict) -> bool:
+    """Return whether a conflict is that of the block's own commit, and not that of a save or a receiver."""
+    return isinstance(block, _Outermost) and error is block.commit.conflict
+
+
+class AtomicBlock:
+    """The result of :func:`atomic`: a context manager and a decorator."""
+
+    def __init__(self, alias: str, retry: bool) -> None:
+        self._alias = alias
+        self._retry = retry
+
+    def __enter__(self) -> Atomic:
+        if self._retry:
+            raise NotSupported(
+                "A with statement cannot be repeated. Make its body a function, and decorate that with "
+                "@kv.atomic(retry=True)."
+            )
+        block = _make_block(self._alias)
+        keys = block.__enter__()
+        _entered.set((*_entered.get(), block))
+        return keys
+
+    def __exit__(self, kind: type[BaseException] | None, error: Any, traceback: Any) -> None:
+        _pop_block().__exit__(kind, error, traceback)
+
+    async def __aenter__(self) -> Atomic:
+        return self.__enter__()
+
+    async def __aexit__(self, kind: type[BaseException] | None, error: Any, traceback: Any) -> None:
+        await _pop_block().__aexit__(kind, error, traceback)
+
+    def __call__(self, function: Function) -> Function:
+        def call(*args: Any, **kwargs: Any) -> Any:
+            retries = _Retries(self._alias)
+            while True:
+                retries.begin_attempt()
+                block = _make_block(self._alias, self._retry)
+                try:
+                    with block:
+                        return function(*args, **kwargs)
+                except Conflict as error:
+                    if not (self._retry and _has_lost(block, error)):
+                        raise
+                time.sleep(retries.pause_s())
+
+        async def acall(*args: Any, **kwargs: Any) -> Any:
+            retries = _Retries(self._alias)
+            while True:
+                retries.begin_attempt()
+                block = _make_block(self._alias, self._retry)
+                try:
+                    async with block:
+                        return await function(*args, **kwargs)
+                except Conflict as error:
+                    if not (self._retry and _has_lost(block, error)):
+                        raise
+                await asleep(retries.pause_s())
+
+        return cast(Function, functools.wraps(function)(acall if iscoroutinefunction(function) else call))
+
+
+def _pop_block() -> _Outermost | _Inner:
+    *outer_blocks, block = _entered.get()
+    _entered.set(tuple(outer_blocks))
+    return block
+
+
+@overload
+def atomic(using: str | None = "default", *, retry: bool = False) -> AtomicBlock: ...
+@overload
+def atomic(using: Function) -> Function: ...
+def atomic(using: Any = "default", *, retry: bool = False) -> Any:
+    """Write objects and keys of one alias all together, or not at all.
+
+    Use it in ``with`` or ``async with``, or as a decorator of a sync or async function. Saves and queries inside join the
+    block. ``as block`` gives the calls and conditions of ``cache.atomic()``. An inner block is a savepoint.
+
+    Arguments:
+        using: an alias of ``CACHES``.
+        retry: call the decorated function again if the commit raises ``Conflict``.
+    Raises:
+        Conflict: something that the block has read was changed, or has expired. Nothing was written.
+        ConditionFailed: a condition on a key does not hold. Nothing was written.
+        NotSupported: a write inside the block cannot be part of it, such as one on another alias.
+
+    Example:
+        with kv.atomic(using="records") as block:
+            Visit.objects.create(user="joe", city="Rome")
+            visits = block.incr("visits", default=0)
+        visits.result  # -> 1
+    """
+    if callable(using):  # @kv.atomic, without parentheses
+        return AtomicBlock("default", retry)(using)
+    if not isinstance(using, str | None):
+        raise InvalidArgument(f"using must be an alias of CACHES, not {shown(using, 80)}.")
+    return AtomicBlock(using or "default", retry)
+
+
+def on_commit(func: Callable[[], object], using: str | None = None, robust: bool = False) -> None:
+    """Call a function after the open ``kv.atomic()`` block has committed, or at once outside a block.
+
+    Arguments:
+        func: a sync function without arguments. After ``async with``, it runs in a thread.
+        using: wait only for a block of this alias.
+        robust: log the function's error instead of raising it, so that later functions still run.
+
+    Example:
+        sent = []
+        with kv.atomic(using="records"):
+            kv.on_commit(lambda: sent.append("ticket"))
+            sent  # -> []
+        sent  # -> ['ticket']
+    """
+    if not callable(func) or iscoroutinefunction(func):
+        raise InvalidArgument(
+            f"on_commit() takes a sync function, not {shown(func, 80)}. Wrap an async one in async_to_sync()."
+        )
+    callback = functools.partial(_call_and_log, func) if robust else func
+    transaction = open_transaction()
+    if transaction is None or using not in (None, transaction.alias):
+        callback()
+    else:
+        transaction.append(transaction.callbacks, callback)
+
+
+def _call_and_log(function: Callable[[], object]) -> None:
+    try:
+        function()
+    except Exception:
+        logger.exception("%r has failed in kv.on_commit().", function)

@@ -1,0 +1,122 @@
+"""Sends a transaction as one ``atomic`` operation.
+
+Its conditions are those of the written models' schemas, then what the block has read, then the block's conditions on
+keys. Its calls are those on keys, then the last state of each record and index entry.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from django_keyspace.backend.cache import KeyspaceCache
+from django_keyspace.backend.sync_async.effects import EffectRunner
+from django_keyspace.kv.errors import Conflict
+from django_keyspace.kv.persistence.indexed_writes import limited_attempts, make_record
+from django_keyspace.kv.transactions.transaction import PlannedSchema, Transaction, planned_schema
+from django_keyspace.operations import Call, Expire, ops
+from django_keyspace.operations.steps import Steps, map_calls
+from django_keyspace.store.records.record import payload_of
+
+
+class Commit(EffectRunner):
+    """The commit of one transaction.
+
+    Attributes:
+        conflict: the error that the commit has raised because of a rival, if any.
+    """
+
+    def __init__(self, cache: KeyspaceCache, transaction: Transaction) -> None:
+        self.conflict: Conflict | None = None
+        self._cache = cache
+        self._transaction = transaction
+        # With the cache's own engine, on_error="miss" could bypass the store, and delete the block's keys later.
+        self._send_operation = cache._alias_state.safe_engine.execute
+        self._asend_operation = cache._alias_state.safe_engine.aexecute
+
+    def steps(self, key_block: Call | None) -> Steps[tuple[bool, Any]]:
+        """Commit the transaction together with an ``atomic`` call on keys, and return the result of that call.
+
+        Raises:
+            Conflict: something that the block has read has changed.
+        """
+        if key_block is not None:
+            # The cache's planner knows only its own database, so the objects are added to the operation that it makes.
+            outcome: tuple[bool, Any] = yield from map_calls(self._cache._plan(key_block), self._add_objects)
+            return outcome
+        if self._transaction.view.pending:
+            return (yield from self._send([], []))
+        self._transaction.is_committed = True
+        return True, []
+
+    def _add_objects(self, call: Call) -> Steps[Any]:
+        if call[0] != "atomic":
+            return (yield call)
+        _, conditions, calls = call
+        return (yield from self._send(conditions, calls))
+
+    def _send(self, key_conditions: list[Any], key_calls: list[Call]) -> Steps[tuple[bool, Any]]:
+        transaction = self._transaction
+        view = transaction.view
+        read_conditions = [(view.database, condition) for condition in view.conditions]
+        object_calls, sample_keys = view.final_calls()
+        # All keys with one expiry share their new revision and deadline, so one of each is read back.
+        calls = [*key_calls, *object_calls, ("get_many", view.database, list(sample_keys.values()))]
+        for _ in limited_attempts(self._cache._alias_state.config.timeout_ms, "the definition of a model"):
+            schemas = transaction.schemas.values()
+            schema_conditions = [condition for schema in schemas for condition in schema.state.conditions]
+            is_applied, result = yield from ops.atomic([*schema_conditions, *read_conditions, *key_conditions], calls)
+            # After a failure, the result is the position of the condition that does not hold.
+            if is_applied or result >= len(schema_conditions):
+                break
+            yield from self._reread_schemas()
+        if is_applied:
+            transaction.is_committed = True
+            self._replace_pending_records(dict(zip(sample_keys, result[-1], strict=True)))
+            return True, result[: len(key_calls)]
+        position = result - len(schema_conditions)
+        if position >= len(read_conditions):
+            return False, position - len(read_conditions)
+        _, (_, key, *_) = read_conditions[position]
+        raise self._conflict(f"Objects of {_model_prefix_in(key)} that the block had read have changed or expired")
+
+    def _reread_schemas(self) -> Steps[None]:
+        """Take over the current schemas. Raises Conflict unless the pending writes would be planned the same way."""
+        schemas = self._transaction.schemas
+        for storage, planned in schemas.items():
+            storage.schema.forget()
+            state = yield from storage.schema.for_writing()
+            current = planned_schema(storage, state)
+            if not _still_fits(planned, current):
+                raise self._conflict(f"The stored indexes or fields of {storage.meta.label} have changed")
+            schemas[storage] = current
+
+    def _conflict(self, cause: str) -> Conflict:
+        self.conflict = Conflict(
+            f"{cause}, so nothing in the kv.atomic() block was written. Run the block again, or make it a function with "
+            "@kv.atomic(retry=True)."
+        )
+        return self.conflict
+
+    def _replace_pending_records(self, samples: dict[Expire, bytes | None]) -> None:
+        """Give the objects their real revisions. ``samples`` has a stored record for each expiry, unless it has expired."""
+        pending_writes = self._transaction.view.pending.values()
+        sample_by_record = {pending.record: samples[pending.expire] for pending in pending_writes if pending.record}
+
+        def committed_record(record: bytes) -> bytes:
+            sample = sample_by_record.get(record)
+            return record if sample is None else make_record(payload_of(record), sample)
+
+        self._transaction.objects.replace_records(committed_record)
+
+
+def _still_fits(planned: PlannedSchema, current: PlannedSchema) -> bool:
+    """A write relies on complete indexes, and leaves out their unchanged entries. Relying on fewer does no harm."""
+    has_lost_verification = planned.state.is_verified and not current.state.is_verified
+    has_lost_index = not planned.state.ready <= current.state.ready
+    return planned.stored_names == current.stored_names and not has_lost_verification and not has_lost_index
+
+
+def _model_prefix_in(key: bytes) -> str:
+    """Return the model's prefix in the key of a record or an entry. See ``key_layout.py``."""
+    prefix, _, _ = key[1:].partition(b"\0")
+    return prefix.decode(errors="replace")

@@ -1,0 +1,60 @@
+"""The ``block`` of ``with kv.atomic() as block``: calls and conditions on keys, which commit with the objects."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from django_keyspace.backend.batch import Atomic, Reply
+from django_keyspace.backend.cache import KeyspaceCache
+from django_keyspace.backend.writes.destructive_reads import has_pops
+from django_keyspace.exceptions import NotSupported
+from django_keyspace.kv.transactions.transaction import Transaction
+from django_keyspace.operations import Call
+from django_keyspace.operations.steps import Steps
+
+
+class KeyCalls(Atomic):
+    """The calls of ``cache.atomic()``, for all levels of one transaction. An inner block that fails takes its calls back."""
+
+    def __init__(self, cache: KeyspaceCache, transaction: Transaction) -> None:
+        super().__init__(cache)
+        self._transaction = transaction
+
+    def _add_call(self, steps: Steps[Any]) -> Reply:
+        return self._queue(lambda block: block._add_call(steps))  # type: ignore[no-any-return]
+
+    def _require(self, description: str, kind: str, key: Any, version: Any, *operands: Any) -> None:
+        self._queue(lambda block: block._require(description, kind, key, version, *operands))
+
+    def _queue(self, add: Any) -> Any:
+        """Make one call on a scratch block, which can be checked before it is taken over."""
+        scratch = Atomic(self._cache)
+        scratch._is_open = self._is_open
+        result = add(scratch)
+        self._take_over(scratch)
+        return result
+
+    @contextmanager
+    def joined_by(self, inner: Atomic) -> Iterator[None]:
+        """Run an inner ``cache.atomic()`` block as a savepoint, and take over its calls at its end."""
+        with self._transaction.savepoint():
+            yield
+            self._take_over(inner)
+
+    def _take_over(self, other: Atomic) -> None:
+        # A pop must be put back if its value cannot be loaded, which would be too late for the objects.
+        if has_pops(other._block_call()):
+            raise NotSupported(
+                "A kv.atomic() block cannot pop or remove values. Read the value first, and call block.require_value() "
+                "or block.require_revision() with block.delete()."
+            )
+        with self._transaction.lock:
+            for name in ("replies", "_pending_replies", "_calls", "_conditions", "_condition_descriptions"):
+                for item in getattr(other, name):
+                    self._transaction.append(getattr(self, name), item)
+
+    def _call_to_commit(self) -> Call | None:
+        """Return the ``atomic`` call for all calls and conditions, or None if there are none."""
+        return self._block_call() if self._should_send() else None
