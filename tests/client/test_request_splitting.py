@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterator
 from typing import Any
 
@@ -133,3 +134,32 @@ def test_a_refused_part_of_a_batch_counts_the_other_parts() -> None:
 def test_calls_that_cannot_be_split_raise_the_error(call: tuple[Any, ...], error: Exception) -> None:
     with pytest.raises(type(error), match=str(error)):
         next(in_parts(call, error, HELLO))
+
+
+PAIRS = [(b"k%d" % number, (1, 4, bytes(VALUE_BYTES_MAX))) for number in range(10)]
+
+
+@pytest.mark.parametrize(
+    ("items", "make_call", "reply"),
+    [
+        (PAIRS, lambda part: ("set_many", 3, part, 60_000), 1),
+        (PAIRS, lambda part: ("batch", [("set_many", 3, part, ("at", 60_000))]), [("ok", 1)]),
+        (
+            PAIRS,
+            lambda part: ("batch", [("cull", 3, [key for key, _ in part], 300, 5), ("set_many", 3, part, 60_000)]),
+            [("ok", 0), ("ok", 1)],
+        ),
+        (PAIRS, lambda part: ("batch", [("set", 3, key, value, 60_000, "absent") for key, value in part]), []),
+        ([b"a", b"b"], lambda part: ("at", "session", 7, 500, ("get_many", 3, part)), ([], 7, 0, "n")),
+    ],
+    ids=["set_many", "batch of one", "culling", "batch", "read at a level"],
+)
+def test_each_part_has_all_other_arguments_of_its_call(items: list[Any], make_call: Any, reply: object) -> None:
+    steps = in_parts(make_call(items), ValueTooLarge("too large"), HELLO)
+    parts = [next(steps)]
+    with contextlib.suppress(StopIteration):
+        while True:
+            parts.append(steps.send(reply))
+    part_size = PART_BYTES // VALUE_BYTES_MAX - 1 if items is PAIRS else 1
+    assert len(parts) > 1
+    assert parts == [make_call(items[start : start + part_size]) for start in range(0, len(items), part_size)]

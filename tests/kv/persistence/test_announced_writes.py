@@ -15,6 +15,7 @@ import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 from django.core.cache import cache, caches
 from django.core.signals import request_started
+from django.db import close_old_connections
 from django.db import models as f
 
 from django_keyspace import kv, tags
@@ -294,6 +295,8 @@ def test_a_child_that_has_served_no_request_invalidates_before_it_ends(
 ) -> None:
     def job() -> None:
         if server == "child":
+            # An earlier test may have left a connection to the database, which this one may not use.
+            request_started.disconnect(close_old_connections)
             request_started.send(None)
         lose_answers(monkeypatch, DeadlineExceeded("No answer."))
         if on_error == "miss":  # as after a call that has timed out
