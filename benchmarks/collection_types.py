@@ -69,8 +69,11 @@ def main() -> None:
     sizes = (100, int(100_000 * share))
     os.sched_setaffinity(0, {max(os.sched_getaffinity(0))})
     with Workspace() as workspace, peers.running(names, workspace) as running:
-        ours = {"BACKEND": "django_keyspace.backend.DjangoRedisCache", "OPTIONS": {"evictable": True}}
-        settings = {name: peer.settings | ({} if name == "redis" else ours) for name, peer in running.items()}
+        settings = {name: dict(peer.settings) for name, peer in running.items()}
+        for name in settings.keys() - {"redis"}:
+            settings[name]["BACKEND"] = "django_keyspace.backend.DjangoRedisCache"
+            # Like the Redis beside it, this is a cache, whose writes wait for no disk.
+            settings[name]["OPTIONS"] = {**settings[name].get("OPTIONS", {}), "evictable": True}
         configure(settings, workspace.path / "unused.sqlite3")
         clients = {id(caches[name]): caches[name].client.get_client() for name in names}
         for way, target in (("Cache methods", lambda cache: cache), ("Redis client", lambda cache: clients[id(cache)])):

@@ -175,7 +175,7 @@ def test_a_query_with_a_subquery_can_be_pickled(embedded_alias: None, db: None) 
 
 def load(path: Path, rows: list[dict[str, Any]], *flags: str) -> None:
     path.write_text(json.dumps([{"model": "like_orm.thing", **row} for row in rows]))
-    call_command("keyspace_load_models", str(path), *flags, "--skip-checks", verbosity=0)
+    call_command("keyspace_load_models", str(path), *flags, "--yes", "--skip-checks", verbosity=0)
 
 
 def test_loading_drops_no_field_unasked(define: Define, tmp_path: Path) -> None:

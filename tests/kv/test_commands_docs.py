@@ -16,7 +16,16 @@ COMMANDS = {
     "keyspace_reindex": {"--using", "--all", "--mark", "--discard", "--dry-run", "--narrow"},
     "keyspace_check_models": {"--using", "--fix", "--json"},
     "keyspace_dump_models": {"--using", "--output", "-o"},
-    "keyspace_load_models": {"--using", "--keep-existing", "--ignorenonexistent", "-i", "--mark"},
+    "keyspace_load_models": {
+        "--using",
+        "--keep-existing",
+        "--ignorenonexistent",
+        "-i",
+        "--mark",
+        "--yes",
+        "--no-input",
+        "--noinput",
+    },
 }
 
 

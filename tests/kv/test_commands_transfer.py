@@ -164,7 +164,7 @@ def test_timeouts(written: Any) -> None:
     assert deadline.timestamp() * 1000 == pytest.approx(Note.objects.get(pk=1)._state.deadline_ms, abs=0.5)
     assert "expires" not in never
     past = {"expires": (deadline - 2 * HOUR).isoformat()}
-    said = load(written(soon | {"pk": 2}, never | {"pk": 1}, note(3, **past), note(4, expires=None)))
+    said = load(written(soon | {"pk": 2}, never | {"pk": 1}, note(3, **past), note(4, expires=None)), yes=True)
     assert said == "Loaded 3 objects.\nLeft out 1: expired.\n"
     assert Note.objects.get(pk=1).ttl() is None
     assert 3500 < Note.objects.get(pk=2).ttl() <= 3600
@@ -190,7 +190,7 @@ def test_the_timeout_of_a_model() -> None:
         lines = "\n".join(map(json.dumps, (forever, usual | {"pk": "new"}))).encode()
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(sys, "stdin", SimpleNamespace(buffer=io.BytesIO(lines)))
-            load("-")
+            load("-", yes=True)
         assert Brief.objects.get(pk="forever").ttl() is None
         assert 500 < Brief.objects.get(pk="new").ttl() <= 600  # as of a new object
     finally:
@@ -202,7 +202,7 @@ def test_existing_objects_are_overwritten_or_kept(written: Any) -> None:
     file = written(note(1), b"", note(2))
     assert load(file, keep_existing=True) == "Loaded 1 object.\nLeft out 1: there already.\n"
     assert [(obj.pk, obj.text) for obj in Note.objects.all()] == [(1, "mine"), (2, "note 2")]
-    assert load(file) == "Loaded 2 objects.\n"
+    assert load(file, yes=True) == "Loaded 2 objects.\n"
     assert [(obj.text, obj.rank) for obj in Note.objects.all()] == [("note 1", 0), ("note 2", 0)]
     assert [obj.pk for obj in Note.objects.filter(rank=9)] == []
     assert Note.objects.create().pk == 3  # continues after the ids in the file
@@ -317,7 +317,7 @@ def test_a_list_as_dumpdata_writes_it(written: Any) -> None:
     with pytest.raises(CommandError, match=r"object 3: samples\.Note\.id cannot store 'x'.* 2 objects were loaded"):
         load(written(json.dumps([note(1), note(2), note("x"), note(4)], indent=1).encode()))
     with pytest.raises(CommandError, match=r"object 3 is not valid JSON"):
-        load(written(json.dumps([note(1), note(2), note(3)], indent=1)[:-10].encode()))
+        load(written(json.dumps([note(1), note(2), note(3)], indent=1)[:-10].encode()), yes=True)
 
 
 def test_files_of_other_editors(written: Any) -> None:
@@ -392,7 +392,7 @@ def test_blocks_overwrite_existing_objects(written: Any) -> None:
     for line in lines:
         line["fields"]["age"] = 70
     lines[2]["fields"]["email"], lines[3]["fields"]["email"] = "new@example.org", None
-    assert load(written(*lines)) == f"Loaded {len(lines)} objects.\n"
+    assert load(written(*lines), yes=True) == f"Loaded {len(lines)} objects.\n"
     assert load(written(*lines), keep_existing=True) == f"Loaded 0 objects.\nLeft out {len(lines)}: there already.\n"
     assert Person.objects.filter(age=70).count() == len(lines)
     assert Person.objects.get(email="new@example.org").pk == lines[2]["pk"]

@@ -252,10 +252,10 @@ def test_pickles_are_loaded_only_by_an_explicit_option(cache) -> None:
         assert "Left out 1: sessions in a form that cannot be read here." in said
         rest = {"number": 7, "json": False, "django.contrib.sessions.cachejson": {"user": "anna"}}
         assert cache.get_many([key[3:].decode() for key in DJANGOS]) == rest
-        said = imported(source, strip=":1:", trust_pickles=True)
+        said = imported(source, strip=":1:", trust_pickles=True, yes=True)
         assert "Left out 2: pickles that could also be text, which --load-text-pickles loads." in said
         assert cache.get_many(["off", "list", "old", "gone"]) == {"off": False, "list": [1, "a"]}
-        said = imported(source, strip=":1:", load_text_pickles=True)
+        said = imported(source, strip=":1:", load_text_pickles=True, yes=True)
         assert "Left out 1: pickles that cannot be loaded here." in said
         assert cache.get_many(["off", "list", "old", "gone"]) == {"off": False, "list": [1, "a"], "old": {"a": 1}}
 

@@ -94,7 +94,7 @@ def test_values_arrive_as_they_were_or_not_at_all(old: str, request: pytest.Fixt
     # We do not repair values that the old backend itself changes: pylibmc reads True as 1.
     values = {name: value for name, value in values.items() if same(caches["old"].get(name, ...), value)}
     for trusts in (False, True):
-        import_all(old, trust_pickles=trusts)
+        import_all(old, trust_pickles=trusts, yes=True)
         found = caches["new"].get_many(values)
         assert {name: value for name, value in found.items() if not same(value, values[name])} == {}
         assert not trusts or found.keys() == values.keys()

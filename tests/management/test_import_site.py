@@ -117,7 +117,7 @@ def test_sessions_go_to_their_alias(site: Site, prefix: str, engine: str) -> Non
     site.start(default={}, sessions={"KEY_PREFIX": prefix})
     site.switch()
     assert "without --alias" in site.run("--alias", "default") and caches["sessions"].keys("*") == []
-    assert "Cache keys of the alias 'sessions': 1." in site.run()
+    assert "Cache keys of the alias 'sessions': 1." in site.run("--yes")
     site.assert_moved()
 
 
@@ -252,10 +252,10 @@ def test_another_key_prefix_is_moved_on_request(site: Site) -> None:
 def test_raw_keeps_the_cache_readable(site: Site, backend: str) -> None:
     site.start(default={})
     site.switch(BACKEND=f"django_keyspace.backend.{backend}")
-    site.run("--raw")
+    site.run("--raw", "--yes")
     assert SessionStore(site.session.session_key).get("user") == 7
     site.settings.SESSION_ENGINE = "django.contrib.sessions.backends.db"
-    said = site.run("--raw")
+    said = site.run("--raw", "--yes")
     assert cache.get_many(VALUES) == VALUES and ("instead of --raw" in said) == (backend == "KeyspaceCache")
 
 
@@ -264,7 +264,7 @@ def test_raw_stores_all_but_the_caches_values_for_good(site: Site) -> None:
     site.client.mset({"shop:1:price": "9.5", "shop:42:price": "7.5"})
     site.client.rpush("shop:42:log", pickle.dumps([1]))
     site.switch()
-    site.run("--raw")
+    site.run("--raw", "--yes")
     cache.clear()
     client = cache.client.get_client()
     assert client.mget("shop:1:price", "shop:42:price") == [b"9.5", b"7.5"] and client.exists("mail")
@@ -324,8 +324,11 @@ def test_a_second_import_says_what_it_replaces(site: Site) -> None:
     assert "Would replace 12 records" in site.run("--dry-run")
     assert "Would import 1 record." in site.run("--dry-run", "--keep-existing")
     assert cache.status()["misses"] == misses
+    for flags in ([], ["--no-input"]):
+        assert "Nothing was changed. Add --yes" in site.run(*flags)
+        assert cache.get("number") == 8 and not cache.has_key("off")
     assert "Replaced" not in site.run("--keep-existing") and cache.get("number") == 8
-    last = site.run().splitlines()[-1]
+    last = site.run("--yes").splitlines()[-1]
     assert last.startswith("Replaced 13 records") and "--keep-existing" in last
     site.assert_moved()
 
@@ -335,7 +338,7 @@ def test_an_import_from_a_folder_says_what_it_replaces(settings: Any, tmp_path: 
     caches["old"].set_many({"invoice": 5, "order": 1})
     first = run("keyspace_import", tmp_path / "old")
     cache.delete("order")
-    second = run("keyspace_import", tmp_path / "old")
+    second = run("keyspace_import", tmp_path / "old", "--yes")
     assert "Replaced" not in first.err and second.err.splitlines()[-1].startswith("Replaced 1 record that")
     assert second.out == first.out
 
@@ -349,7 +352,7 @@ def test_changed_types_are_counted(site: Site) -> None:
     out = site.run()
     assert "Changed the type of 2 values" in out and "tuple became list" in out and "contents of a dict" in out, out
     site.settings.CACHES = {"default": {**site.settings.CACHES["default"], "OPTIONS": {}}}
-    out = site.run()
+    out = site.run("--yes")
     assert "Changed the type of 2 values" in out and ":1:long'" in out and ":1:ids'" in out, out
 
 

@@ -169,7 +169,7 @@ def test_text_in_redis_never_runs(from_redis: Move, client: Any, old: str, new: 
         client.sadd(f"{head}set", move.text)
         client.zadd(f"{head}zset", {move.text: 1})
     for flags in (["--dry-run"], ["--raw"], ["--strip", ":1:"], ["--values", "json"], []):
-        said = move.run("--trust-pickles", *flags)
+        said = move.run("--trust-pickles", "--yes", *flags)
         assert not move.marker.exists(), flags
     assert "pickles that could also be text, which --load-text-pickles loads" in said
     assert cache.get_many(values) == values

@@ -46,20 +46,19 @@ def test_copying_into_one_alias_leaves_the_others_alone(backup: Path, tmp_path: 
     assert restored() == ["records"]
 
 
-def test_a_merge_names_the_empty_database_that_it_fills(backup: Path) -> None:
+def test_a_merge_into_an_alias_fills_no_empty_database(backup: Path) -> None:
     caches["sessions"].delete("kept")
     said = succeed("keyspace_restore", backup, "--alias", "records", "--keep-existing")
-    assert restored() == ["records", "sessions"]
-    assert "merged too: 2 (sessions). To merge only database 1, add --database 1." in said
+    assert restored() == ["records"]
+    assert "left out: 0, 2" in said
 
 
-def test_a_merge_through_database_0_names_the_others(backup: Path) -> None:
+def test_a_merge_into_the_default_alias_writes_no_other_database(backup: Path) -> None:
     words = ("keyspace_restore", backup, "--alias", "default", "--keep-existing")
-    assert "merged too" not in succeed(*words, "--database", 0)
-    assert restored() == ["default"]
+    assert "belongs to another alias" in str(run(*words, "--database", 2).error)
     (warning,) = run(*words, "--json").json["warnings"]
-    assert restored() == list(ALIASES)
-    assert "1 (records), 2 (sessions). To merge only database 0, add --database 0." in warning
+    assert restored() == ["default"]
+    assert "left out: 1, 2" in warning
 
 
 @pytest.mark.parametrize("command", ["keyspace_copy records FOLDER", "keyspace_restore BACKUP --data FOLDER"])

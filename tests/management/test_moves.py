@@ -229,11 +229,9 @@ def test_models_merge_into_a_store_in_use(seed: int, place: Place, settings: Any
     for _ in wanted:
         taken = {email for pk, (email, _) in current.items() if pk not in restorable}
         restorable = {pk: row for pk, row in restorable.items() if row[0] not in taken}
-    said = succeed(
-        "keyspace_restore", tmp_path / "backup", "--alias", "default", "--keep-existing" if keeps else "--yes"
-    )
+    ran = run("keyspace_restore", tmp_path / "backup", "--alias", "default", "--keep-existing" if keeps else "--yes")
     assert stored() == current | restorable
-    assert (f"skipped {len(wanted) - len(restorable)} object" in said) is (restorable != wanted)
+    assert (f"skipped {len(wanted) - len(restorable)} object" in ran.out) is bool(ran.code) is (restorable != wanted)
     assert members.create(email="new").pk > max(ids)
     succeed("keyspace_check_models", "moves")
 
@@ -253,7 +251,7 @@ def test_swapped_values_and_a_write_during_the_merge(settings: Any, tmp_path: Pa
         return object_copy._plan_merge(*arguments)
 
     monkeypatch.setattr(object_copy, "_plan_merge", write_first)
-    assert "1 object (key 4)" in succeed("keyspace_restore", tmp_path / "backup", "--alias", "default", "--yes")
+    assert "1 object (key 4)" in str(run("keyspace_restore", tmp_path / "backup", "--alias", "default", "--yes").error)
     assert [member.email for member in members.filter(plan="free")] == list("abcyd")
     succeed("keyspace_check_models", "moves")
 

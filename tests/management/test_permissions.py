@@ -61,7 +61,7 @@ with tempfile.TemporaryDirectory() as folder:
     listener.listen()
     os.chmod("member/node.sock", 0)
     cache.set("key", 1)
-    call_command("keyspace_backup", "--to", "backup", verbosity=0)
+    call_command("keyspace_backup", "--alias", "default", "--to", "backup", verbosity=0)
     for words in commands:
         try:
             call_command(*(word.replace("HERE", folder) for word in words), stdout=io.StringIO())

@@ -373,7 +373,7 @@ def test_a_value_beyond_the_limit_is_refused_first(backup: Path, settings: Any, 
 
 
 @pytest.mark.parametrize("command", ["keyspace_restore", "keyspace_copy"])
-def test_only_database_0_stands_for_the_whole_store(command: str, backup: Path, settings: Any, tmp_path: Path) -> None:
+def test_an_alias_stands_only_for_its_database(command: str, backup: Path, settings: Any, tmp_path: Path) -> None:
     settings.CACHES = {name: alias_at(tmp_path / "store", database=n) for n, name in enumerate(("default", "orders"))}
     for name in settings.CACHES:
         caches[name].set("key", "night")
@@ -385,9 +385,9 @@ def test_only_database_0_stands_for_the_whole_store(command: str, backup: Path, 
     assert "left out: 0" in succeed(command, *words, "orders", "--yes")
     assert (cache.get("key"), caches["orders"].get("key")) == ("day", "night")
     caches["orders"].set("key", "day")
-    assert "2 records in databases 0 (default), 1 (orders)" in str(run(command, *words, "default").error)
+    assert "1 record in database 0 (default)" in str(run(command, *words, "default").error)
     succeed(command, *words, "default", "--yes")
-    assert (cache.get("key"), caches["orders"].get("key")) == ("night", "night")
+    assert (cache.get("key"), caches["orders"].get("key")) == ("night", "day")
 
 
 @pytest.mark.parametrize("saved", [b"cart:7:items", b":1:of an earlier version"])

@@ -62,7 +62,7 @@ RESUMABLE = ("keyspace_copy", "default", "new", "--mark", "mark")
 
 
 def stop_after_database_0(*flags: str) -> None:
-    with outage(lambda database, rows: database.number == MODELS_BASE + 1):
+    with outage(lambda database, rows: database.number == MODELS_BASE and not rows):
         assert "To resume" in str(run(*RESUMABLE, *flags).error)
 
 
@@ -254,7 +254,7 @@ def test_a_merge_says_what_the_target_already_had(command: str, place: Place, se
         members.create(email=email)
     for email in "zb":
         members.using("new").create(email=email)
-    succeed("keyspace_backup", "--to", "backup")
+    succeed("keyspace_backup", "--alias", "default", "--to", "backup")
 
     said = succeed(*command.split(), "--keep-existing")
     assert "The target already had 3 records and 2 objects," in said
@@ -276,7 +276,7 @@ def test_a_script_can_read_the_count_of_a_merge() -> None:
 def test_a_restore_does_not_take_an_edited_object_for_another_one() -> None:
     members = member_model().objects
     members.create(email="a")
-    succeed("keyspace_backup", "--to", "backup")
+    succeed("keyspace_backup", "--alias", "default", "--to", "backup")
     members.update(plan="paid")
     said = succeed("keyspace_restore", "backup", "--alias", "default", "--keep-existing")
     assert "(key 1) that the target has with other content. That is expected after an edit." in said
@@ -320,7 +320,7 @@ def test_a_repeated_copy_of_an_emptied_model(members: Any) -> None:
 def test_a_repeated_copy_drops_the_entries_of_an_object_that_it_skips(members: Any) -> None:
     members.filter(email="a").update(email="d")
     members.using("new").create(email="d")
-    assert "skipped 1 object" in succeed("keyspace_copy", "default", "new", "--yes")
+    assert "skipped 1 object" in str(run("keyspace_copy", "default", "new", "--yes").error)
     assert_copied(members, "bcd")
 
 
@@ -417,29 +417,6 @@ def test_entries_that_the_site_writes_during_a_merge_stay(monkeypatch: pytest.Mo
 
 
 # --- Repeated merges ------------------------------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize("command", ["keyspace_restore backup --alias records", "keyspace_copy old records"])
-def test_a_repeated_merge_says_how_to_complete_a_database(command: str, settings: Any, tmp_path: Path) -> None:
-    def use(folder: str) -> None:
-        aliases = enumerate(("default", "records", "orders"))
-        settings.CACHES = {alias: alias_at(tmp_path / folder, database=number) for number, alias in aliases}
-
-    use("old")
-    caches["records"].set("key", 1)
-    caches["orders"].set_many(dict.fromkeys(map(str, range(1500)), 1))
-    succeed("keyspace_backup", "--to", "backup")
-    use("new")
-    with outage(lambda database, rows: database.number == 2 and database.has_prefix(b"")):
-        assert run(*command.split()).error is not None
-    said = succeed(*command.split(), "--yes")
-    (warning,) = [line for line in said.splitlines() if "may be incomplete" in line]
-    assert "Database 2 (orders)" in warning
-    assert len(caches["orders"].keys()) < 1500
-    _, _, flags = warning.removesuffix(".").partition("To complete it, add ")
-    assert "incomplete" not in succeed(*command.split(), "--yes", *flags.split())
-    assert len(caches["orders"].keys()) == 1500
-    assert caches["records"].keys() == ["key"]
 
 
 # --- Backups --------------------------------------------------------------------------------------------------------------

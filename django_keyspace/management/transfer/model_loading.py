@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import codecs
+import contextlib
 import io
 import json
 import re
 from collections import Counter
 from collections.abc import Iterator
-from itertools import chain
+from itertools import chain, groupby, islice
 from typing import Any, BinaryIO, Final, NamedTuple
 
 from django_keyspace.exceptions import InvalidArgument, KeyspaceError
 from django_keyspace.kv import signals
-from django_keyspace.kv.dump import EXPIRED, KEPT, LOADED, Dumped, read_object, store
+from django_keyspace.kv.dump import EXPIRED, KEPT, LOADED, Dumped, any_is_stored, read_object, store
 from django_keyspace.kv.persistence import bulk_writes
 from django_keyspace.management.transfer.compressed_files import COMPRESSED_STARTS
 
@@ -126,6 +127,22 @@ def _entries_of_list(first_line: bytes, stream: BinaryIO, line_number: int) -> I
             f"there is extra data after the list that ends in line {line_number:,}. "
             "Remove it, or give each list its own file."
         )
+
+
+def would_replace(stream: BinaryIO, using: str | None) -> bool:
+    """Return whether a file has an object that is stored already. This changes nothing."""
+    for _, items in groupby(_valid_objects(stream, using), lambda item: item.storage):
+        while block := list(islice(items, BLOCK_OBJECTS)):
+            if any_is_stored(block):
+                return True
+    return False
+
+
+def _valid_objects(stream: BinaryIO, using: str | None) -> Iterator[Dumped]:
+    """Yield a file's objects up to the first invalid one. The load stops there too, and reports it."""
+    with contextlib.suppress(KeyspaceError):
+        for entry in entries_of(stream):
+            yield read_object(entry.content, using=using, ignore_unknown=True)
 
 
 class InvalidEntry(Exception):
