@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import numbers
 import time
 from collections.abc import Callable
@@ -88,6 +89,42 @@ def test_the_clients_of_keyspace_and_kyoto(store_folder: Path, number: Number) -
     assert client.get_global_timeout() == 4000
     assert client.set_expiry("key", number(0)) == 0
     assert tycoon.get("key") is None
+
+
+@pytest.mark.parametrize("backend", [KeyspaceCache, DjangoRedisCache])
+@pytest.mark.parametrize("huge", [1e308, -1e308, 10**400, -(10**400)], ids=["float", "-float", "int", "-int"])
+def test_a_huge_duration_works_or_is_refused(store_folder: Path, backend: type[KeyspaceCache], huge: float) -> None:
+    cache = backend(str(store_folder), {})
+    lock = cache.lock("held", timeout=60)
+    lock.acquire()
+
+    def call_memoized(timeout: float, stale_timeout: float | None) -> None:
+        cache.memoize(timeout, prefix=str(timeout)[:9], stale_timeout=stale_timeout)(lambda: 1)()
+
+    calls: list[Callable[[], object]] = [
+        lambda: cache.set("key", 1, huge),
+        lambda: cache.set_many({"key": 1}, huge),
+        lambda: cache.touch("key", huge),
+        lambda: cache.expire("key", huge),
+        lambda: cache.pexpire("key", huge),
+        lambda: cache.expire_at("key", huge),
+        lambda: cache.pexpire_at("key", huge),
+        lambda: cache.lock("first", timeout=huge).acquire(),
+        lambda: lock.extend(huge),
+        lambda: cache.get_or_set("computed", lambda: 1, huge),
+        lambda: cache.get_or_set("stale", lambda: 1, 60, stale_timeout=huge),
+        lambda: cache.get_or_set("locked", lambda: 1, 60, lock=huge),
+        lambda: call_memoized(huge, None),
+        lambda: call_memoized(60, huge),
+    ]
+    if backend is KeyspaceCache:
+        calls.append(lambda: cache.lock("second", wait=huge).acquire())
+    for call in calls:
+        cache.set("key", 1, 60)
+        with contextlib.suppress(InvalidArgument):
+            call()
+    with pytest.raises(InvalidArgument, match="too large"):
+        cache.set("key", 1, abs(huge))
 
 
 def test_a_fraction_of_a_second_counts(store_folder: Path) -> None:

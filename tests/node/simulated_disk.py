@@ -14,7 +14,7 @@ import shutil
 import sys
 import threading
 import uuid
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -34,11 +34,11 @@ PAGE_BYTES = 4096
 class Disk:
     """The test's side of the disk, and the node that uses it."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, flags: Sequence[str] = ()) -> None:
         self.folder = folder / "disk"
         self.folder.mkdir()
         (self.folder / "syncs").touch()
-        self.node = RunningNode(folder / "node", ["--max-bytes=32M"], "n1", "127.0.0.1:0")
+        self.node = RunningNode(folder / "node", ["--max-bytes=32M", *flags], "n1", "127.0.0.1:0")
         self.node.within = [sys.executable, "-m", __name__, str(self.folder)]
 
     def syncs(self) -> list[str]:
@@ -78,8 +78,8 @@ class Disk:
 
 
 @contextmanager
-def running_on_a_disk(folder: Path) -> Iterator[Disk]:
-    disk = Disk(folder)
+def running_on_a_disk(folder: Path, *flags: str) -> Iterator[Disk]:
+    disk = Disk(folder, flags)
     try:
         disk.node.start()
         yield disk
@@ -144,12 +144,18 @@ class Lmdb:
             raise lmdb.Error("mdb_env_sync: Input/output error") from error
 
 
+def replace_syncs(folder: Path, patch: Callable[[Any, str, Any], None] = setattr) -> None:
+    """Send this process's syncs to the disk in a folder. A test passes ``monkeypatch.setattr`` as ``patch``."""
+    syncs = Syncs(folder)
+    patch(os, "fsync", syncs.of_descriptor)
+    patch(os, "fdatasync", syncs.of_descriptor)
+    open_lmdb = environment.lmdb.open
+    patch(environment.lmdb, "open", lambda *args, **kwargs: Lmdb(open_lmdb(*args, **kwargs), syncs))
+
+
 def main() -> None:
     _, folder, *command = sys.argv
-    syncs = Syncs(Path(folder))
-    os.fsync = os.fdatasync = syncs.of_descriptor
-    open_lmdb = environment.lmdb.open
-    environment.lmdb.open = lambda *args, **kwargs: Lmdb(open_lmdb(*args, **kwargs), syncs)
+    replace_syncs(Path(folder))
     sys.argv = command[command.index("django_keyspace.node") :]
     runpy.run_module("django_keyspace.node", run_name="__main__")
 

@@ -26,6 +26,7 @@ class Follower:
         self.replies: dict[bytes, object] = {}
         self.client = mock.Mock(**{"has_hung_up.return_value": False})
         service = mock.MagicMock(limits=Limits(), forwarder=Forwarder("n1", lambda: None, lambda: None))
+        service.synced_replies = None
         service.log.propose = service.admission.propose = service.log.require_leader = self._refuse
         service.forwarder.forward = lambda address, call, take: self.sent.append((address, call[2], take))
         self._runner = StepRunner(service, self.client, asyncio.get_running_loop())

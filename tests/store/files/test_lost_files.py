@@ -16,7 +16,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from django_keyspace.exceptions import UncleanStore
+from django_keyspace.exceptions import DamagedStore, UncleanStore
 from django_keyspace.store import Store, clock
 from django_keyspace.store.files import folder
 from django_keyspace.store.files.closed_descriptors import identity_of
@@ -170,6 +170,45 @@ def test_first_write_goes_to_the_folder_as_it_is_now(
     assert got(other, b"mine") == b"v"
     assert counted(other) == 1 + is_replaced
     other.shutdown()
+
+
+@pytest.mark.parametrize("remove", [shutil.rmtree, delete_files])
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_a_durable_store_that_is_deleted_in_use_raises(
+    tmp_path: Path, remove: Callable[[Path], None], is_replaced: bool
+) -> None:
+    store = make(tmp_path / "store")
+    put(store, b"invoice", kept=True)
+    remove(tmp_path / "store")
+    if is_replaced:  # by a process that has started since
+        store._close()
+        other = make(tmp_path / "store")
+        put(other, b"theirs", kept=True)
+        other.shutdown()
+    for call in (put, got, put):
+        with pytest.raises(DamagedStore, match="deleted or exchanged while in use"):
+            call(store, b"invoice")
+    assert (tmp_path / "store" / DATA_FILE).exists() == is_replaced
+
+
+def test_a_durable_store_that_is_put_back_works_again(tmp_path: Path) -> None:
+    store = make(tmp_path / "store")
+    put(store, b"invoice", kept=True)
+    (tmp_path / "store").rename(tmp_path / "moved")
+    with pytest.raises(DamagedStore):
+        put(store, b"other")
+    (tmp_path / "moved").rename(tmp_path / "store")
+    assert got(store, b"invoice") == b"v"
+    store.shutdown()
+
+
+def test_a_durable_store_may_be_deleted_after_its_shutdown(tmp_path: Path) -> None:
+    store = make(tmp_path / "store")
+    put(store, b"invoice", kept=True)
+    store.shutdown()
+    shutil.rmtree(store.path)
+    assert got(store, b"invoice") is None
+    store.shutdown()
 
 
 def test_first_snapshot_shows_the_folder_as_it_is_now(tmp_path: Path) -> None:
