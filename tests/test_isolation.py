@@ -260,7 +260,7 @@ def test_a_location_that_cannot_be_told_from_the_sites_is_an_error(site_settings
 
 def test_the_rollback_reads_objects_only_after_they_have_changed(monkeypatch: pytest.MonkeyPatch) -> None:
     cache, calls, call = caches["default"], [], rollback._execute
-    monkeypatch.setattr(rollback, "_execute", lambda *arguments: calls.append(arguments[1]) or call(*arguments))
+    monkeypatch.setattr(rollback, "_execute", lambda *arguments: calls.append(arguments[2]) or call(*arguments))
 
     def write(value: bytes) -> None:
         cache._execute(("set_many", MODELS_BASE, [(b"r", (1, 0, value))], None))
@@ -271,10 +271,34 @@ def test_the_rollback_reads_objects_only_after_they_have_changed(monkeypatch: py
     with rollback.rolled_back():
         cache.set("page", 1)
         cache.delete("page")
-    assert calls == []
+    assert MODELS_BASE not in calls
     with rollback.rolled_back():
         write(b"changed")
     assert rollback.dump_objects()["default"][b"r"].endswith(b"seeded")
+
+
+def test_the_rollback_restores_values_collections_and_tags() -> None:
+    cache = caches["default"]
+    cache.set("plain", [1], 600)
+    cache.set("tagged", 1, tags="prices")
+    cache.set("invalidated", 1, tags="rates")
+    cache.invalidate_tags("rates")
+    cache.rpush("list", *range(5000))
+    cache.hset("hash", "tea", [2])
+    cache.zadd("scores", {"ada": 1.5})
+    for _ in range(3):
+        with rollback.rolled_back():
+            cache.set("new", 1)
+            cache.set_expiry("later", 5)
+            cache.persist("plain")
+            cache.invalidate_tags("prices")
+            cache.lset("list", 2500, "changed")
+            cache.delete("hash")
+            cache.zincrby("scores", 1, "ada")
+        assert cache.get_many(["plain", "tagged", "invalidated", "new"]) == {"plain": [1], "tagged": 1}
+        assert 0 < cache.ttl("plain") <= 600 and cache.remove_expiry("later") == 0
+        assert cache.lrange("list", 0, -1) == list(range(5000))
+        assert (cache.hgetall("hash"), cache.zscore("scores", "ada")) == ({"tea": [2]}, 1.5)
 
 
 def test_the_rollback_restores_large_objects_in_requests_of_bounded_size(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -196,7 +196,7 @@ def test_clearing_the_cache_leaves_the_objects(browser):
 
     add(browser)
     for alias in caches:
-        caches[alias].clear()
+        caches[alias].clear(everything=True)
     assert the_bookmark().module == "json"
 
 

@@ -52,7 +52,7 @@ def test_copy_merge_and_replace(place: Place, settings: Any, tmp_path: Path) -> 
     succeed("keyspace_copy", "source", "default", "--yes", "--keep-existing")
     assert cache.get("set") == "another type" and cache.llen("list") == 1 and cache.hlen("hash") == LARGE
     succeed("keyspace_copy", "source", "default", "--yes")
-    assert contents(cache) == wanted and cache.clear() == 0
+    assert contents(cache) == wanted and cache._execute(("clear", cache._database, False)) == 0
 
     succeed("keyspace_backup", "--to", backup)
     for flags in (["--replace"], []):

@@ -107,12 +107,17 @@ def test_a_restore_accounts_for_every_record(flag: str, tmp_path: Path) -> None:
     assert "53 records" in out and "Skipped 71 records of the backup: in the store already." in out
 
 
-def test_a_restore_gives_only_the_reasons_that_apply(tmp_path: Path) -> None:
-    caches["default"].set("plain", 1)
-    with caches["default"].lock("job"):
-        run("keyspace_backup", "--to", tmp_path / "backup")
-    out = run("keyspace_restore", tmp_path / "backup", "--alias=default", "--yes").out
-    assert "Skipped 1 record of the backup: locks (never restored)." in out
+def test_a_restore_gives_only_the_reasons_that_apply(tmp_path: Path, settings: Any) -> None:
+    settings.CACHES = {
+        "small": {"BACKEND": "django_keyspace.backend.KeyspaceCache", "LOCATION": str(tmp_path / "cache")}
+    }
+    settings.CACHES |= {"default": {"BACKEND": "django.core.cache.backends.dummy.DummyCache"}}
+    caches["small"].set("plain", 1)
+    caches["small"].set("tagged", 1, tags="prices")
+    with caches["small"].lock("job"):
+        run("keyspace_backup", "--alias=small", "--to", tmp_path / "backup")
+    out = run("keyspace_restore", tmp_path / "backup", "--alias=small", "--yes").out
+    assert "of the backup: locks (never restored); tags or tagged values (never restored)." in out
 
 
 @pytest.mark.parametrize("words", [["--alias=default", "--replace"], ["--alias=default"], ["--alias=small"]])

@@ -17,7 +17,7 @@ from django.db import IntegrityError, models
 from django_keyspace import kv
 from django_keyspace.backend.locks import TOKEN_COUNTER
 from django_keyspace.client.embedded import EmbeddedEngine
-from django_keyspace.exceptions import NoConnection, NoSpace
+from django_keyspace.exceptions import NoConnection, NoSpace, UnreadableRecord
 from django_keyspace.management.transfer.record_pages import Database, fingerprint
 from django_keyspace.operations import MODELS_BASE, WRITES
 from django_keyspace.testing import running_node
@@ -324,7 +324,8 @@ def test_a_backup_of_another_site_needs_force(change: str, backup: Path, setting
     error = run("keyspace_restore", backup, "--alias", "default", "--replace", "--yes").error or ""
     assert change in error and "--force" in error and cache.get("order") == ["live"]
     replace(backup, "--alias", "default", "--force")
-    assert cache.get("order") is None
+    with pytest.raises(UnreadableRecord) if change == "SECRET_KEY" else contextlib.nullcontext():
+        assert cache.get("order") is None
 
 
 def fill_with_a_hash(alias: str, share: float) -> int:

@@ -14,7 +14,7 @@ from django.core.cache import cache, caches
 
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.checks.stores import check_stores
-from django_keyspace.exceptions import NoSpace
+from django_keyspace.exceptions import NoSpace, UnreadableRecord
 from django_keyspace.kyoto import KT_PICKLE, KyotoTycoon
 from django_keyspace.management import signatures
 from django_keyspace.testing import running_node
@@ -48,7 +48,8 @@ def test_a_rotation_loses_nothing(place: Place, settings: Any) -> None:
     assert warned() == ["keyspace.W022"] and status.code == 1 and "cannot read 3 records" in status.out
     assert run("keyspace_status", "--check", "--alias", "default").code == 0
     assert "SECRET_KEY_FALLBACKS" in str(run("keyspace_resign").error)
-    assert caches["records"].get("order") is None, "what no key verifies is never signed"
+    with pytest.raises(UnreadableRecord):  # what no key verifies is never signed
+        caches["records"].get("order")
 
     settings.SECRET_KEY_FALLBACKS = ["another", OLD]
     assert "records: 3 records would be" in run("keyspace_resign", "--dry-run").out

@@ -256,6 +256,8 @@ def test_rule_06_locks_and_counters_survive(site: Site) -> None:
 def test_rule_06_only_explicit_deletes_remove_a_non_evictable_record(make: Make) -> None:
     site = make(evictable=False)
     for name, write in (DELETES | CHANGES).items():
+        if name == "clear":  # such an alias refuses it
+            continue
         site.set("price", "old")
         with failing_writes(site.cache):
             write(site)
