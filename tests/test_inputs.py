@@ -81,7 +81,7 @@ def test_writing_preserves_links_and_permissions(tmp_path: Path) -> None:
     write(private)
     assert private.read_text() == "new" and stat.S_IMODE(private.stat().st_mode) == 0o600
     write(tmp_path / "made")
-    assert stat.S_IMODE((tmp_path / "made").stat().st_mode) == 0o666 & ~_umask()
+    assert stat.S_IMODE((tmp_path / "made").stat().st_mode) == 0o600
     assert sorted(path.name for path in tmp_path.iterdir()) == ["link", "made", "other", "private", "target"]
 
 
@@ -103,12 +103,6 @@ def test_writing_without_chmod_keeps_the_mode(
     assert stat.S_IMODE(file.stat().st_mode) == mode
     assert file.stat().st_mtime > 0
     assert (file.stat().st_ino != inode) == is_replaced, "a rename is atomic, unlike writing in place"
-
-
-def _umask() -> int:
-    umask = os.umask(0)
-    os.umask(umask)
-    return umask
 
 
 def test_writing_to_a_pipe(tmp_path: Path) -> None:

@@ -23,6 +23,7 @@ from django_keyspace.keyspace.result import Result, Row
 from django_keyspace.operations import Call, check_call
 from django_keyspace.operations.range_scans import RangeCount, RangeScan
 from django_keyspace.operations.status_codes import Status, Statuses, status_of_error, statuses_of_error
+from django_keyspace.protocol.locations import client_database
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -124,12 +125,13 @@ class BaseClient:
     def __init__(
         self,
         nodes: Sequence[str] | str | os.PathLike[str],
-        database: int,
+        database: int | None,
         decode: bool,
         raise_errors: bool,
         options: dict[str, Any],
     ) -> None:
         self._master = Master(nodes, options)
+        database = client_database(self._master.database, "database", database)
         database_count = self._master.limits.databases
         if type(database) is not int or not 0 <= database < database_count:
             raise ConfigurationError(f"There is no database {database!r}: there are {database_count}, numbered from 0.")

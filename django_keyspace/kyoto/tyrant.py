@@ -14,8 +14,8 @@ from django_keyspace.kyoto.arguments import (
     check_limit,
     check_positive,
     encode_argument,
-    encode_key,
     encode_prefix,
+    is_member,
     to_float,
     to_integer,
 )
@@ -33,6 +33,7 @@ from django_keyspace.store.replies import NO_LIMIT, ReplyBudget
 
 MATCHES_DEFAULT: Final = 1024
 """The default limit of ``match_prefix`` and ``match_regex``."""
+_COMMANDS_OF_KEYS: Final = ("get", "getlist", "out", "outlist")
 SUCCESS: Final = (0, "success")
 NO_RECORD: Final = (22, "no record found")
 EXISTS: Final = (21, "record exists")
@@ -83,7 +84,7 @@ class TokyoTyrant(Client):
         serializer: str = KT_BINARY,
         decode_keys: bool = True,
         timeout: float | None = None,
-        default_db: int | None = 0,
+        default_db: int | None = None,
         *,
         pickle_secret: Secret = None,
         **options: Any,
@@ -208,8 +209,9 @@ class TokyoTyrant(Client):
 
         Returns the sum, or None if the value cannot be added to.
         """
+        stored_key = self._stored_key(self._default_db, key, for_write=True)
         try:
-            total = self._run_write(operation, self._default_db, encode_key(key), delta, default, None, 0)
+            total = self._run_write(operation, self._default_db, stored_key, delta, default, None, 0)
         except (NotANumber, NumberOverflow):
             self._error = REFUSED
             return None
@@ -398,7 +400,7 @@ class TokyoTyrant(Client):
         """
         if lock_records and lock_all:
             raise InvalidArgument("Give lock_records or lock_all, not both. Nothing was changed.")
-        encoded_key = b"" if key is None else encode_prefix("key", key)
+        encoded_key = b"" if key in (None, "", b"") else self._stored_key(self._default_db, key, for_write=True)
         argument = plain_argument(self._serializer, value, encode_value)
         result = run_tokyo(self, self._default_db, name, encoded_key, argument)
         if as_list:
@@ -460,8 +462,14 @@ class TokyoTyrant(Client):
             A list of bytes; None if the command failed, or does not exist.
         """
         arguments = [encode_argument(argument) for argument in (*(keys or ()), *(args or ()))]
+        # Members may be keys or values. Only these commands are known to take nothing but keys.
+        if cmd in _COMMANDS_OF_KEYS:
+            for index, key in enumerate((*(keys or ()), *(args or ()))):
+                if is_member(key):
+                    arguments[index] = self._stored_key(self._default_db, key, for_write=cmd.startswith("out"))
         for key, value in (data or {}).items():
-            arguments += [encode_key(key), self._serializer.check_size(self._serializer.serialize(value))]
+            stored_key = self._stored_key(self._default_db, key, for_write=True)
+            arguments += [stored_key, self._serializer.check_size(self._serializer.serialize(value))]
         # Stays set unless the command succeeds, also if it raises.
         self._error = REFUSED
         # On the wire, putcat takes one pair. Here it takes any number, like ``data``.

@@ -142,9 +142,8 @@ BAD_NODES: list[Any] = [
     ["host:0"],
     ["host:70000"],
     ["a:7080,b:7080"],
-    ["keyspace://a:7080"],
+    ["keyspace://a:7080/1", "keyspace://b:7080/2"],
     ["a:7080", "a:7080"],
-    "127.0.0.1:7080",
     "redis://127.0.0.1/0",
     {"a:7080"},
 ]
@@ -158,7 +157,7 @@ def test_bad_nodes(nodes: Any) -> None:
 
 
 @pytest.mark.contract
-@pytest.mark.parametrize("database", [-1, DATABASES, 1.0, "0", None, True, 2**70])
+@pytest.mark.parametrize("database", [-1, DATABASES, 1.0, "0", True, 2**70])
 def test_bad_database(database: Any, make_client: Callable[..., Client]) -> None:
     with pytest.raises(ConfigurationError, match="database"):
         make_client(database=database)

@@ -23,7 +23,7 @@ from django_keyspace.exceptions import (
     NoSpace,
     UnknownOutcome,
 )
-from django_keyspace.keyspace import KEYSPACE_NOCONNECTION, KEYSPACE_NOMASTER, Client, str_status
+from django_keyspace.keyspace import KEYSPACE_NOMASTER, Client, str_status
 from django_keyspace.keyspace.base_client import WRITE
 from django_keyspace.keyspace.batches import PIECE_CALLS
 from django_keyspace.kyoto import KyotoTycoon
@@ -31,7 +31,7 @@ from django_keyspace.protocol.addresses import SOCKET_FILE
 from django_keyspace.store import open_store
 from django_keyspace.store.records.record import ValueType, pack_header
 from django_keyspace.testing import RunningNode, running_node
-from tests.client.fakes import FakeCluster, FakeNode
+from tests.client.fakes import FakeCluster
 from tests.contract.engines import Place
 from tests.keyspace.conftest import Proxy
 from tests.keyspace.expectations import rows
@@ -178,32 +178,19 @@ def test_a_dirty_read_tells_whether_a_node_leads(leader: str | None, connectivit
         assert statuses(client) == ("FAILED", "SUCCESS", connectivity, "SUCCESS")
 
 
-def test_a_client_does_not_move_from_its_first_single_node_to_another() -> None:
-    with contextlib.closing(FakeNode("b", cluster=None)) as second:
-        with contextlib.closing(FakeNode("a", cluster=None)) as first:
-            first.record = RECORD
-            client = Client([first.address, second.address])
-            assert [client.dirty_get("k"), client.get_master()] == ["v", 0]
-        client.set_master_timeout(100)
-        assert [client.get_master(), client.dirty_get("k")] == [KEYSPACE_NOCONNECTION, None]
-        assert second.calls == []
+@pytest.mark.node
+def test_get_master_connects_if_it_must(shared_node: RunningNode) -> None:
+    client = Client([shared_node.address])
+    assert [client.get_master(), client.get_state(0)] == [0, 0]
 
 
 @pytest.mark.node
-def test_get_master_connects_if_it_must(shared_node: RunningNode, free_address: str) -> None:
-    assert Client([shared_node.address]).get_master() == 0
+def test_a_single_node_among_several_addresses_is_refused(shared_node: RunningNode, free_address: str) -> None:
     client = Client([free_address, shared_node.address])
-    assert [client.get_master(), client.get_state(0), client.get_state(1)] == [1, -202, 0]
-
-
-@pytest.mark.node
-def test_the_first_address_that_answers_serves(shared_node: RunningNode, free_address: str) -> None:
-    client = Client([free_address, shared_node.address])
-    assert [client.set("k", "v"), client.get("k"), client.get_master()] == [0, "v", 1]
-    assert statuses(client) == HEALTHY
-    assert Client([shared_node.address]).remove("k") == "v"
-    assert [client.set_master_timeout(30_000), client.dirty_count("k"), client.get_master()] == [0, 0, 1]
-    assert statuses(client) == HEALTHY
+    assert client.set("refused", "v") is None
+    assert "is a single node" in str(client.result and client.result.error)
+    assert client.get_master() < 0
+    assert Client([shared_node.address]).get("refused") is None
 
 
 @pytest.mark.node
@@ -212,21 +199,6 @@ def test_a_node_behind_its_unix_socket(shared_node: RunningNode) -> None:
     client = Client([str(shared_node.data / SOCKET_FILE)])
     assert [client.set("near", "v"), client.get_master(), client.get_state()] == [0, 0, 0]
     assert Client([shared_node.address]).remove("near") == "v"
-
-
-@pytest.mark.slow
-@pytest.mark.node
-@pytest.mark.exhaustive
-def test_a_client_stays_with_the_single_node_that_it_has_found(shared_node: RunningNode) -> None:
-    with running_node() as first:
-        client = with_timeouts([first.address, shared_node.address], global_ms=60_000, master_ms=MASTER_MS)
-        assert client.set("only", "here") == 0
-        first.kill()
-        assert client.get("only") is None
-        assert statuses(client) == NO_ANSWER_IN_MASTER_TIMEOUT
-        assert client.get_master() == -202
-        first.start()
-        assert client.get("only") == "here"
 
 
 def test_several_unreachable_addresses(free_address: str, silent_address: str) -> None:
@@ -447,4 +419,4 @@ def test_both_clients_reach_a_node_with_tls_and_a_secret(long_lived: Callable[[s
     security = {name: place.options[name] for name in ("secret", "tls")}
     client = Client([str(endpoint) for endpoint in place.engine.endpoints], **security)
     assert [client.get_master(), client.get_state(), client.set("k", "v")] == [0, 0, 0]
-    assert KyotoTycoon(place.location(), **security).seize("k") == "v"
+    assert KyotoTycoon(place.location(), **security).seize("k", 0) == "v"

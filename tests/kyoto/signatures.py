@@ -81,8 +81,9 @@ DOCUMENTED = {"db": KYOTO, "tt": TOKYO}
 _CLIENT = {"host": "127.0.0.1", "port": 1978, "serializer": KT_BINARY, "decode_keys": True, "timeout": None}
 _SERVER = {"host": "127.0.0.1", "port": None, "database": "*", "server_args": None}
 CONSTRUCTORS: dict[type, dict[str, Any]] = {
-    KyotoTycoon: {**_CLIENT, "default_db": 0},
-    TokyoTyrant: {**_CLIENT, "default_db": 0},
+    # kt has 0. None means that too, unless the URL names a database.
+    KyotoTycoon: {**_CLIENT, "default_db": None},
+    TokyoTyrant: {**_CLIENT, "default_db": None},
     EmbeddedServer: {"server": "ktserver", **_SERVER},
     EmbeddedTokyoTyrantServer: {"server": "ttserver", **_SERVER},
 }

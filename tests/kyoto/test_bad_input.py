@@ -141,7 +141,7 @@ def test_bad_call_changes_nothing(name: str, db: KyotoTycoon) -> None:
         {"host": "two words"},
         {"host": "keyspace://:0"},
         {"host": "embedded:"},
-        {"durability": "commit"},
+        {"max_bytes": "1M"},
         {"host": "/nowhere/store", "colour": "red"},
         {"host": "/nowhere/store", "durability": "now and then"},
         {"serializer": KT_PICKLE, "pickle_secret": ""},

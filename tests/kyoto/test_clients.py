@@ -108,7 +108,7 @@ def test_a_node_by_host_and_port_and_by_url(long_lived: Callable[[str], Place]) 
     host, _, port = location.removeprefix("keyspace://").partition("/")[0].partition(":")
     db = KyotoTycoon(host, int(port))
     db["k"] = "v"
-    assert KyotoTycoon(location)["k"] == "v"
+    assert KyotoTycoon(location)["k", 0] == "v"
     assert TokyoTyrant(host, int(port))["k"] == "v"
 
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from django.utils.safestring import mark_safe
 
-from django_keyspace.kyoto import KT_BINARY, KT_JSON, KT_MSGPACK, KT_NONE, KyotoTycoon, TokyoTyrant, arguments
+from django_keyspace.kyoto import KT_BINARY, KT_JSON, KT_MSGPACK, KT_NONE, KyotoTycoon, TokyoTyrant
 from django_keyspace.kyoto.scripts import plain_argument
 from tests.kyoto.conftest import Make
 from tests.support.aliases import DATABASE
@@ -17,11 +17,6 @@ from tests.support.aliases import DATABASE
 
 class State(str, enum.Enum):  # noqa: UP042 - unlike that of a StrEnum, a member's text is not its value
     PAID = "paid"
-
-
-@pytest.fixture(autouse=True)
-def no_warning_yet(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(arguments, "_has_warned_of_member_key", False)
 
 
 @pytest.mark.parametrize("serializer", [KT_BINARY, KT_NONE, KT_JSON, KT_MSGPACK])
@@ -48,27 +43,52 @@ def test_a_member_is_its_value_without_a_serializer_too(db: KyotoTycoon) -> None
     assert plain_argument(db._serializer, State.PAID, encode_value=False) == b"paid"
 
 
+def test_a_new_record_of_a_member_is_under_its_value(db: KyotoTycoon) -> None:
+    db.set(State.PAID, 1)
+    assert db.keys() == db.match_prefix(State.PAID) == ["paid"]
+
+
+@pytest.mark.parametrize("names", [["paid"], ["State.PAID"], ["paid", "State.PAID"], ["State.PAID", "paid"]])
 @pytest.mark.parametrize(
-    ("write", "stored_key"),
+    ("change", "value"),
     [
-        (lambda db: db.set(State.PAID, 1), "State.PAID"),
-        (lambda db: db.set_bulk({State.PAID: 1}), "paid"),
+        (lambda db, tt: db.set(State.PAID, 9), "9"),
+        (lambda db, tt: db.set_bulk({State.PAID: 9}), "9"),
+        (lambda db, tt: db.set_bulk_raw([(DATABASE, State.PAID, 9, None)]), "9"),
+        (lambda db, tt: db.add(State.PAID, 9), "5"),
+        (lambda db, tt: db.replace(State.PAID, 9), "9"),
+        (lambda db, tt: db.cas(State.PAID, 5, 9), "9"),
+        (lambda db, tt: db.append(State.PAID, "0"), "50"),
+        (lambda db, tt: db.incr(State.PAID), "6"),
+        (lambda db, tt: tt.incr(State.PAID), "6"),
+        (lambda db, tt: tt.misc("putlist", data={State.PAID: 9}), "9"),
+        (lambda db, tt: db.touch(State.PAID, -1), None),
+        (lambda db, tt: db.remove(State.PAID), None),
+        (lambda db, tt: db.seize(State.PAID), None),
+        (lambda db, tt: db.remove_bulk([State.PAID, 7]), None),
+        (lambda db, tt: db.remove_bulk_raw([(DATABASE, State.PAID)]), None),
+        (lambda db, tt: tt.misc("outlist", [State.PAID]), None),
     ],
-    ids=["single", "bulk"],
 )
-def test_a_member_as_a_key_keeps_its_record_and_warns_once(
-    db: KyotoTycoon, tt: TokyoTyrant, caplog: pytest.LogCaptureFixture, write: Callable[[Any], object], stored_key: str
+def test_a_member_means_the_latest_record_under_either_name(
+    db: KyotoTycoon, tt: TokyoTyrant, names: list[str], change: Callable[[Any, Any], object], value: str | None
 ) -> None:
-    write(db)
-    write(tt)
-    assert db.keys() == [stored_key]
-    (message,) = caplog.messages
-    assert "'State.PAID'" in message and "'paid'" in message and ".value" in message
+    for name in names:
+        db.set(name, 5 if name == names[-1] else 0)
+    assert db.get(State.PAID) == "5"
+    assert db.count() == len(names)  # a read changes nothing
+
+    change(db, tt)
+    expected = {} if value is None else {"paid": value}
+    assert db.get(State.PAID) == value
+    assert db.get_bulk([State.PAID]) == db.get_bulk([State.PAID, 7]) == expected
+    assert db.get_bulk_raw([(DATABASE, State.PAID)]) == expected
+    assert db.exists(State.PAID) is (db.ttl(State.PAID) is not None) is bool(expected)
+    assert db.keys() == (names[-1:] if expected else [])
 
 
-def test_a_key_whose_text_is_its_value_works_in_all_calls(db: KyotoTycoon, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_key_whose_text_is_its_value_works_in_all_calls(db: KyotoTycoon) -> None:
     for key in (mark_safe("k"), enum.StrEnum("Same", ["k"]).k):
         db.set(key, "v")
         assert db.get_bulk([key]) == db.get_bulk([key, 1]) == {"k": "v"}
         assert db.remove(key) == 1
-    assert caplog.messages == []

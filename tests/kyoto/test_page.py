@@ -17,7 +17,7 @@ PAGE = "docs/reference/kyoto-api.md"
 
 @pytest.mark.contract
 def test_examples_run(place: Place) -> None:
-    namespace: dict[str, Any] = {"__name__": "page", "host": place.location()}
+    namespace: dict[str, Any] = {"__name__": "page", "host": place.location(0)}
     with asyncio.Runner() as runner:
         compared = [
             run_block(block.text, namespace, runner.get_loop())

@@ -213,6 +213,15 @@ def test_truncated_or_unusual_http(node: RunningNode) -> None:
     assert talk(node, head + encoded).startswith(b"HTTP/1.1 400 ")
 
 
+def test_url_encoding_is_read_as_kyoto_tycoon_reads_it(node: RunningNode) -> None:
+    columns = {"Content-Type": "text/tab-separated-values; colenc=U"}
+    assert call(node, "set", "key\tnew+york\nvalue\t1+%2B+1\n", columns)[0] == 200
+    assert talk(node, b"GET /rpc/set?key=code&value=7%3B;xt=60 HTTP/1.1\r\n\r\n").startswith(b"HTTP/1.1 200 ")
+    with KyotoTycoon(node.location) as client:
+        assert client.get_bulk(["new york", "code"]) == {"new york": "1 + 1", "code": "7;"}
+        assert client.ttl("code") != -1
+
+
 def test_data_is_shared_with_the_python_client(node: RunningNode) -> None:
     talk(node, set_frame((0, b"text", "hä".encode(), NEVER), (0, b"number", b"5", NEVER), (0, b"raw", b"\xff", NEVER)))
     with KyotoTycoon(node.location) as client:

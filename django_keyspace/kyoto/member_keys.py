@@ -1,0 +1,33 @@
+"""Finds the record of a key that is a member of ``class Key(str, Enum)``.
+
+A new record is stored under the member's value, such as ``prices``. Releases before 0.19.0 used its ``str()``, such as
+``Key.PRICES``, in calls for one key. A record under that name stays there, so that those releases still find it.
+"""
+
+from __future__ import annotations
+
+from django_keyspace.kyoto.arguments import encode_key, encode_name
+from django_keyspace.operations import ops
+from django_keyspace.operations.steps import Steps
+from django_keyspace.store.records.record import revision_of, unchanged
+
+
+def find_member(database: int, member: str, *, for_write: bool) -> Steps[bytes]:
+    """Return the stored key of a member. If both its names have a record, the later one counts.
+
+    Arguments:
+        for_write: also delete the earlier record, which would come back once the later one is removed or has expired.
+    """
+    value_key = encode_name(member)
+    text_key = encode_key(member)
+    value_record, text_record = yield from ops.get_many(database, [value_key, text_key])
+    if text_record is None:
+        return value_key
+    if value_record is None:
+        return text_key
+
+    rows = [(text_key, text_record), (value_key, value_record)]
+    (earlier_key, earlier_record), (later_key, _) = sorted(rows, key=lambda row: revision_of(row[1]))
+    if for_write:
+        yield from ops.cas(database, unchanged(earlier_key, earlier_record), None, None)
+    return later_key
