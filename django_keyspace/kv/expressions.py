@@ -25,12 +25,12 @@ _OPERATORS: Final[dict[str, Callable[[Any, Any], Any]]] = {
     "**": limits.power,
 }
 _DECIMAL_OPERATORS: Final[dict[str, Callable[[Any, Any], Decimal]]] = {
-    "+": decimals.WIDE.add,
-    "-": decimals.WIDE.subtract,
-    "*": decimals.WIDE.multiply,
+    "+": decimals.add,
+    "-": decimals.subtract,
+    "*": decimals.multiply,
     "/": decimals.divide,
-    "//": decimals.WIDE.divide_int,
-    "%": decimals.WIDE.remainder,
+    "//": decimals.divide_whole,
+    "%": decimals.remainder,
     "**": decimals.power,
 }
 """For a decimal with a decimal or an integer. Python's own operators would round the result to 28 digits."""
@@ -165,7 +165,8 @@ class Combined(Expression):
         if left is None or right is None:
             return None
         # Decimals have operators of their own, since Python's round a result to 28 digits.
-        is_decimal = {type(left), type(right)} in ({Decimal}, {Decimal, int})
+        kinds = {type(left), type(right)} - {int}
+        is_decimal = bool(kinds) and kinds <= {Decimal, decimals.Quotient}
         operators = _DECIMAL_OPERATORS if is_decimal else _OPERATORS
         try:
             return operators[self.sign](left, right)

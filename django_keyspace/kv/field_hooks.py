@@ -58,15 +58,11 @@ class FieldHooks:
 
     Attributes:
         overrides_db_prep: whether the field has its own ``get_db_prep_value`` or ``get_db_prep_save``.
-        overrides_db_prep_save: whether it has its own ``get_db_prep_save``.
-        overrides_to_python: whether it has its own ``to_python``.
     """
 
     def __init__(self, field: models.Field[Any, Any]) -> None:
         self._field = field
         self.overrides_db_prep = overrides(field, "get_db_prep_value", "get_db_prep_save")
-        self.overrides_db_prep_save = overrides(field, "get_db_prep_save")
-        self.overrides_to_python = overrides(field, "to_python")
 
     @functools.cached_property
     def converters(self) -> list[Callable[..., Any]]:

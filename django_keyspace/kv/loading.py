@@ -8,8 +8,9 @@ from typing import Any
 
 from django.db.models.signals import post_init, pre_init
 
+from django_keyspace._utils.signatures import signature_of
+from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.kv.django_internals import ModelHooks, own_receivers
-from django_keyspace.kv.earlier_releases.constructors import is_from_db
 
 FromDb = Callable[[str, Sequence[str], Sequence[Any]], Any]
 
@@ -22,7 +23,10 @@ class Loading:
     """
 
     def __init__(self, model: Any) -> None:
-        """Find out whether the site overrides anything that must run when an object is loaded."""
+        """Find out whether the site overrides anything that must run when an object is loaded.
+
+        Raises ConfigurationError for a constructor that loading could not call.
+        """
         self._model = model
         # This is kv.Model, which cannot be imported here without a cycle.
         kv_model = next(base for base in model.__mro__ if ModelHooks in base.__bases__)
@@ -34,9 +38,16 @@ class Loading:
         }
         self.from_db: FromDb = model.from_db
         # The site's from_db() cannot be called like Django's, so it has another purpose. Use that of kv.Model.
-        if "from_db" in overridden and not is_from_db(model):
+        if "from_db" in overridden and not _is_from_db(model):
             overridden.remove("from_db")
             self.from_db = vars(kv_model)["from_db"].__get__(None, model)
+        meta = model._meta
+        calls_init = "from_db" not in overridden and not meta.plain_loading
+        if calls_init and not _takes_positions(model.__init__, 1 + len(meta.fields)):
+            raise ConfigurationError(
+                f"{meta.label}.__init__() cannot take the values of a stored object. As in the ORM, it must accept "
+                "*args and pass them on. To load objects without it, set Meta.plain_loading = True."
+            )
         self._has_hooks = bool(overridden) or any(has_setter(model, field.attname) for field in model._meta.fields)
 
     def is_plain(self) -> bool:
@@ -45,6 +56,20 @@ class Loading:
         if not (self._has_hooks or post_init.receivers or pre_init.receivers) or model._meta.plain_loading:
             return True
         return not (self._has_hooks or own_receivers(post_init, model) or own_receivers(pre_init, model))
+
+
+def _is_from_db(model: Any) -> bool:
+    """Return True if a model's ``from_db`` can be called like Django's. A field may have the name, too."""
+    is_of_class = isinstance(inspect.getattr_static(model, "from_db"), classmethod | staticmethod)
+    return is_of_class and _takes_positions(model.from_db, 3)
+
+
+def _takes_positions(function: Callable[..., object], count: int) -> bool:
+    try:
+        signature_of(function).bind(*range(count))
+    except TypeError:
+        return False
+    return True
 
 
 def has_setter(model: type, name: str) -> bool:

@@ -71,7 +71,7 @@ class OptionsField(models.JSONField):
 
 
 class SetDecoder(json.JSONDecoder):
-    """Adds a member that JSON cannot hold. Key-value models do not use a decoder, so :func:`plain` ignores the member."""
+    """Adds a member that JSON cannot hold."""
 
     def __init__(self, **options: Any) -> None:
         super().__init__(object_hook=lambda item: item | {"decoded": {True}}, **options)
@@ -103,8 +103,7 @@ def define(name: str, base: Any, **options: Any) -> Any:
 
 
 Table = define("Table", models.Model)
-Lenient = define("Lenient", kv.Model)
-Strict = define("Strict", kv.Model, orm_hooks=True)
+KeyValue = define("KeyValue", kv.Model)
 
 
 def plain(value: Any) -> Any:
@@ -114,7 +113,7 @@ def plain(value: Any) -> Any:
     if isinstance(value, models.QuerySet | list | tuple):
         return [plain(each) for each in value]
     if isinstance(value, dict):
-        return {key: plain(value[key]) for key in sorted(value) if key != "decoded"}
+        return {key: plain(value[key]) for key in sorted(value)}
     if isinstance(value, float | Decimal):
         return type(value).__name__, round(float(value), 8) + 0.0
     if isinstance(value, datetime.date):  # freezegun has classes of its own

@@ -3,8 +3,7 @@
 The rules avoid what the manual lists as differing from PostgreSQL. Orders say where None goes, no divisor is zero, and
 ``Greatest`` gets no None. A ``Trunc`` of a datetime is never compared with another datetime.
 
-Without ``orm_hooks``, a field's ``to_python`` converts what the field itself is compared with. So ``stars`` meets only numbers
-that it would keep. A ``score`` and a ``label`` are computed from ``stars`` and ``login``, and meet any value.
+A ``score`` and a ``label`` are computed from ``stars`` and ``login``, and meet any value.
 """
 
 from __future__ import annotations

@@ -17,7 +17,7 @@ from django.db import DatabaseError, connections
 from django.db.utils import ConnectionHandler
 
 from tests.kv import chains
-from tests.kv.chain_models import Lenient, Strict, Table, outcome
+from tests.kv.chain_models import KeyValue, Table, outcome
 from tests.support.postgresql import running_postgresql
 
 freeze_time = pytest.importorskip("freezegun").freeze_time
@@ -81,5 +81,5 @@ def test_generated_chains(postgresql: None, embedded_alias: None, settings: Any,
     Table.objects.all().delete()
     # The database's clock is not frozen, but both clocks are later than all values.
     with freeze_time("2031-05-06 07:08") if seed % 2 else contextlib.nullcontext():
-        difference = next(differences(Strict if seed % 4 < 2 else Lenient, seed), None)
+        difference = next(differences(KeyValue, seed), None)
     assert difference is None, difference

@@ -13,7 +13,7 @@ from django_keyspace.kv.persistence import index_repair
 DOCS = Path(__file__).parents[2] / "docs"
 PAGE = "".join((DOCS / name).read_text(encoding="utf-8") for name in ("start/models.md", "reference/model-rules.md"))
 COMMANDS = {
-    "keyspace_reindex": {"--using", "--all", "--mark", "--discard", "--dry-run", "--narrow"},
+    "keyspace_reindex": {"--using", "--all", "--mark", "--discard", "--dry-run", "--keep", "--narrow"},
     "keyspace_check_models": {"--using", "--fix", "--json"},
     "keyspace_dump_models": {"--using", "--output", "-o"},
     "keyspace_load_models": {

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import datetime
+import functools
+import io
 import itertools
+import json
 import random
 from collections.abc import Iterator
 from decimal import Decimal
 from typing import Any
 
 import pytest
+from django.core.management import call_command
 from django.core.paginator import Paginator
 from django.db import connection, models
 from django.db.models import Avg, Count, F, Max, Q, Sum, Value
@@ -19,7 +23,7 @@ from django.db.models.lookups import Exact
 
 from django_keyspace import kv
 from tests.kv import chains
-from tests.kv.chain_models import Lenient, Strict, Table, TagField, outcome
+from tests.kv.chain_models import KeyValue, Table, TagField, outcome
 from tests.kv.conftest import Define
 
 pytestmark = pytest.mark.usefixtures("embedded_alias")
@@ -72,7 +76,7 @@ def objects(transactional_db: None) -> Iterator[None]:
     chance = random.Random(1)
     for pk in range(1, 25):
         creation = chains.creation(chance, pk)
-        assert outcome(Lenient, creation) == outcome(Table, creation)
+        assert outcome(KeyValue, creation) == outcome(Table, creation)
     yield
     with connection.schema_editor() as editor:
         editor.delete_model(Table)
@@ -82,14 +86,14 @@ def objects(transactional_db: None) -> Iterator[None]:
 def test_results_are_the_orms(objects: None, settings: Any, topic: str) -> None:
     for zone, statement in itertools.product(["Europe/Berlin", "America/Los_Angeles"], STATEMENTS[topic]):
         settings.TIME_ZONE = zone
-        assert outcome(Lenient, f"bag({statement})") == outcome(Table, f"bag({statement})"), statement
+        assert outcome(KeyValue, f"bag({statement})") == outcome(Table, f"bag({statement})"), statement
 
 
 def test_a_paginator_loses_no_group(objects: None) -> None:
     def groups(model: Any) -> Any:
         return model.objects.values("s").annotate(x=Count("pk")).order_by("day", "s")
 
-    pages = Paginator(groups(Lenient), 3)
+    pages = Paginator(groups(KeyValue), 3)
     assert [row for page in pages for row in page] == list(groups(Table))
 
 
@@ -102,7 +106,7 @@ def racing_clock(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_now_has_one_value_in_a_statement(objects: None, racing_clock: None) -> None:
-    rows = Lenient.objects.all()
+    rows = KeyValue.objects.all()
 
     assert rows.annotate(x=Now()).filter(x=Now()).values_list(Now() - F("x")).distinct().get() == (
         datetime.timedelta(0),
@@ -111,6 +115,7 @@ def test_now_has_one_value_in_a_statement(objects: None, racing_clock: None) -> 
     assert rows.aggregate(x=Max(Now()) - Max(Now())) == {"x": datetime.timedelta(0)}
     assert rows.update(at=Now(), day=Cast(Now(), models.DateField())) == 24
     obj = rows.get(pk=1)
+    obj.data = {}  # its decoder has added a set
     for pk in (1, 25):  # the second save creates an object
         obj.pk = pk
         obj.at = Now()
@@ -162,16 +167,15 @@ def test_excluding_a_null_key_drops_objects_without_a_document(define: Define) -
     assert [thing.data for thing in model.objects.exclude(data__color="red")] == [None, {"color": None}]
 
 
-@pytest.mark.parametrize("model", [Lenient, Strict])
-def test_a_bound_that_the_encoder_turns_from_a_number_into_text_is_refused(objects: None, model: Any) -> None:
+def test_a_bound_that_the_encoder_turns_from_a_number_into_text_is_refused(objects: None) -> None:
     for lookup, bound in (("gte", Decimal(3)), ("lt", Decimal(3)), ("range", (1, Decimal(3)))):
         with pytest.raises(kv.QueryError, match=r"encoder turns Decimal\('3'\) into text.*Pass an int or a float"):
-            model.objects.filter(**{f"data__amount__{lookup}": bound})
+            KeyValue.objects.filter(**{f"data__amount__{lookup}": bound})
 
 
 def test_other_operands_pass_through_the_encoder(objects: None) -> None:
-    Lenient.objects.update(data={"cost": Decimal("9.99"), "due": datetime.date(2024, 3, 5)})
-    assert Lenient.objects.filter(data__cost=Decimal("9.99"), data__due__gt=datetime.date(2024, 3, 4)).count() == 24
+    KeyValue.objects.update(data={"cost": Decimal("9.99"), "due": datetime.date(2024, 3, 5)})
+    assert KeyValue.objects.filter(data__cost=Decimal("9.99"), data__due__gt=datetime.date(2024, 3, 4)).count() == 24
 
 
 def test_a_derived_address_is_compared_in_its_normal_form(define: Define) -> None:
@@ -193,27 +197,47 @@ def test_a_time_from_before_use_tz_is_found_in_a_repeated_hour(define: Define, s
 def test_a_query_by_expiry_names_the_remedy(name: str) -> None:
     message = "expiry cannot be queried.*add an indexed 'expires' field"
     with pytest.raises(kv.UnknownField, match=message):
-        Lenient.objects.filter(**{f"{name}__lt": 5})
+        KeyValue.objects.filter(**{f"{name}__lt": 5})
     with pytest.raises(kv.UnknownField, match=message):
-        Lenient.objects.order_by(f"-{name}")
+        KeyValue.objects.order_by(f"-{name}")
 
 
 def test_a_period_meets_a_date_at_local_midnight(objects: None, settings: Any) -> None:
     settings.TIME_ZONE = "Europe/Berlin"
-    Lenient.objects.update(at="2024-03-01T23:30Z", day="2024-03-02")
-    assert Lenient.objects.filter(day=TruncDay("at")).count() == 24
-    assert Lenient.objects.values_list(TruncDay("at") - F("day")).get(pk=1) == (datetime.timedelta(0),)
+    KeyValue.objects.update(at="2024-03-01T23:30Z", day="2024-03-02")
+    assert KeyValue.objects.filter(day=TruncDay("at")).count() == 24
+    assert KeyValue.objects.values_list(TruncDay("at") - F("day")).get(pk=1) == (datetime.timedelta(0),)
 
 
-def test_a_decoder_does_not_change_what_is_stored(objects: None) -> None:
-    Lenient.objects.update(data={"due": datetime.date(2024, 3, 5)})
-    assert Lenient.objects.get(pk=1).data == {"due": "2024-03-05"}
+def test_a_decoder_reads_documents_and_keys_but_changes_no_stored_value(define: Define) -> None:
+    exact = functools.partial(json.JSONDecoder, parse_float=Decimal)
+    carts = define(data=models.JSONField(decoder=exact)).objects
+    carts.create(data={"sum": {"net": 1.1}})
+    carts.update(data=F("data"))
+    call_command("keyspace_reindex", "like_orm", verbosity=0, stdout=io.StringIO())
+    net = {"net": Decimal("1.1")}
+    assert carts.get(data__sum__net=1.1).data == {"sum": net}
+    assert carts.values_list("data", "data__sum", "data__sum__net").get() == ({"sum": net}, net, Decimal("1.1"))
+
+
+def test_text_that_is_assigned_to_a_document_is_parsed(define: Define) -> None:
+    things = define(data=models.JSONField()).objects
+    things.create(data=Value("[1]"))
+    assert things.get().data == [1]
+    for assigned, expected in (
+        (Value("{}"), {}),
+        (models.Case(models.When(pk=1, then=Value("[2]"))), [2]),
+        (Value("{}", models.JSONField()), "{}"),
+        ("{}", "{}"),
+    ):
+        things.update(data=assigned)
+        assert things.get().data == expected
 
 
 def test_json_null_as_on_postgresql(objects: None) -> None:
     null = Value(None, models.JSONField())
-    Lenient.objects.update(data={"theme": None, "list": [None]})
-    first = Lenient.objects.filter(pk=1)
+    KeyValue.objects.update(data={"theme": None, "list": [None]})
+    first = KeyValue.objects.filter(pk=1)
     assert first.values_list(KT("data__theme"), Coalesce("data__missing", null)).get() == (None, None)
     assert first.filter(data__list__contains=null).exists()
     assert not first.filter(data__theme__startswith="n").exists()
@@ -275,16 +299,16 @@ def test_a_cast_to_a_time_parses_text(define: Define, text: str) -> None:
 
 
 def test_casts_apply_precision_and_length_as_on_postgresql(objects: None) -> None:
-    Lenient.objects.update(price="0.25", s="abc")
+    KeyValue.objects.update(price="0.25", s="abc")
     casts = (
         Cast("price", models.DecimalField(max_digits=3, decimal_places=1)),
         Cast("s", models.CharField(max_length=2)),
     )
-    assert Lenient.objects.values_list(*casts).get(pk=1) == (Decimal("0.3"), "ab")
+    assert KeyValue.objects.values_list(*casts).get(pk=1) == (Decimal("0.3"), "ab")
 
 
 def test_a_lookup_expression_converts_its_value_once(objects: None) -> None:
-    found = Lenient.objects.filter(Exact(Cast("tag", TagField()), "ab")).count()
+    found = KeyValue.objects.filter(Exact(Cast("tag", TagField()), "ab")).count()
     assert found == Table.objects.filter(tag="ab").count() > 0
 
 
@@ -298,13 +322,13 @@ def test_a_lookup_expression_converts_its_value_once(objects: None) -> None:
 )
 def test_refusals(expressions: dict[str, Any], message: str) -> None:
     with pytest.raises(kv.QueryError, match=message):
-        Lenient.objects.annotate(**expressions)
+        KeyValue.objects.annotate(**expressions)
 
 
 def test_times_of_day_can_only_be_subtracted() -> None:
     for expression in (F("start") + F("end"), F("start") * F("end"), F("start") / F("end")):
         with pytest.raises(kv.QueryError):
-            Lenient.objects.annotate(x=expression)
+            KeyValue.objects.annotate(x=expression)
 
 
 @pytest.mark.parametrize(("base", "mean"), [(models.FloatField, -1.5), (models.IntegerField, 1.5)])

@@ -110,7 +110,7 @@ def subclass(base: Base, hooks: Collection[str], is_boxed: bool) -> Any:
 
 
 def preparing(field: Any) -> Any:
-    """Django's UUIDField and DurationField call get_prep_value() in lookups, but not when they save. Key-value models do."""
+    """Django's UUIDField and DurationField call get_prep_value() in lookups, but not when they save."""
     if field.get_db_prep_value not in (models.UUIDField.get_db_prep_value, models.DurationField.get_db_prep_value):
         return field
 
@@ -147,36 +147,31 @@ def observe(model: Any, base: Base, is_boxed: bool) -> list[str]:
     return list(map(repr, seen))
 
 
-def define(base: Any, field: Any, options: dict[str, Any], is_indexed: bool, **more: bool) -> Any:
+def define(base: Any, field: Any, options: dict[str, Any], is_indexed: bool) -> Any:
     fields = {"x": field(null=True, db_index=is_indexed, **options), "y": field(null=True, **options)}
-    meta = type("Meta", (), {"app_label": "subclasses", **more})
+    meta = type("Meta", (), {"app_label": "subclasses"})
     return type(base)("Item", (base,), {"__module__": __name__, "Meta": meta, **fields})
 
 
 @pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("name", BASES)
-@pytest.mark.parametrize("orm_hooks", [False, True])
-def test_every_combination_of_hooks(
-    transactional_db: None, embedded_alias: None, only_models: Any, name: str, orm_hooks: bool
-) -> None:
+def test_every_combination_of_hooks(transactional_db: None, embedded_alias: None, only_models: Any, name: str) -> None:
     only_models("subclasses")
     base, chance = BASES[name], random.Random(name)
     for hooks in COMBINATIONS:
         is_boxed = {"get_prep_value", "from_db_value"} <= set(hooks) and chance.random() < 0.6
         field, is_indexed = subclass(base, hooks, is_boxed), name != "json" and chance.random() < 0.5
-        if orm_hooks and is_boxed:  # the ORM itself cannot save a box without get_prep_value()
+        if is_boxed:  # the ORM itself cannot save a box without get_prep_value()
             field = preparing(field)
         with isolate_apps(), connection.schema_editor() as editor:
-            editor.create_model(
-                table := define(models.Model, field if orm_hooks else preparing(field), base.options, is_indexed)
-            )
+            editor.create_model(table := define(models.Model, field, base.options, is_indexed))
         try:
             theirs = observe(table, base, is_boxed)
         finally:
             with connection.schema_editor() as editor:
                 editor.delete_model(table)
-        ours = define(kv.Model, field, base.options, is_indexed, orm_hooks=orm_hooks)
+        ours = define(kv.Model, field, base.options, is_indexed)
         storage = ours._storage()
         storage._send_operation("clear", storage.database, True)
         assert observe(ours, base, is_boxed) == theirs, (hooks, is_boxed)

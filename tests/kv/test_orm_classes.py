@@ -50,8 +50,8 @@ def test_custom_fields_are_asked_about_none(define: Define) -> None:
         def from_db_value(self, value: str | None, *rest: Any) -> list[str]:
             return value.split() if value else []
 
-        def get_prep_value(self, value: list[str]) -> str | None:
-            return " ".join(value) or None
+        def get_prep_value(self, value: list[str] | None) -> str | None:
+            return " ".join(value or ()) or None
 
     class Dash(f.Field):
         def get_prep_value(self, value: str | None) -> str:

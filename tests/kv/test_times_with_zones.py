@@ -12,7 +12,7 @@ from django.db.models import Count, F, Max, Min, Value
 from django.db.models.functions import Coalesce, Greatest
 
 from django_keyspace import kv
-from tests.kv.chain_models import Lenient
+from tests.kv.chain_models import KeyValue
 from tests.kv.conftest import Define
 
 EIGHT = datetime.time(8)
@@ -25,13 +25,11 @@ class OwnTimeField(f.TimeField):
         return value
 
 
-@pytest.fixture(
-    params=[(f.TimeField, False), (OwnTimeField, False), (OwnTimeField, True)], ids=["stock", "own", "hooks"]
-)
+@pytest.fixture(params=[f.TimeField, OwnTimeField])
 def shops(request: pytest.FixtureRequest, define: Define) -> Any:
     """Returns a function that defines the model, with options for its field ``opens``."""
-    field, orm_hooks = request.param
-    return lambda **options: define(meta={"orm_hooks": orm_hooks}, opens=field(**options), closes=field(null=True))
+    field = request.param
+    return lambda **options: define(opens=field(**options), closes=field(null=True))
 
 
 @pytest.mark.parametrize("option", ["db_index", "unique", "primary_key"])
@@ -89,6 +87,6 @@ def test_the_latest_time_keeps_its_zone_if_all_times_have_one(shops: Any, aggreg
 
 
 def test_a_pickled_query_keeps_the_zone_of_a_constant(embedded_alias: None) -> None:
-    query = Lenient.objects.annotate(x=Value(NINE_IN_DELHI)).query
+    query = KeyValue.objects.annotate(x=Value(NINE_IN_DELHI)).query
     loaded = pickle.loads(pickle.dumps(query))
     assert loaded.resolver.output(loaded.annotations["x"]).evaluate({}) == NINE_IN_DELHI

@@ -61,7 +61,7 @@ def run(*arguments: str) -> str:
 @pytest.mark.exhaustive
 @pytest.mark.slow
 def test_a_site() -> None:
-    assert "Ran 14 tests" in run("django", "test", "tests.kv.shop.cases", "--settings=tests.kv.shop.settings")
+    assert "Ran 16 tests" in run("django", "test", "tests.kv.shop.cases", "--settings=tests.kv.shop.settings")
 
 
 @pytest.mark.exhaustive
@@ -83,7 +83,7 @@ def test_checks_through_the_command(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "django", "check", "--deploy", "--settings=conf"]
     said = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=90).stderr
     assert "Traceback" not in said and said.count("keyspace.W115") >= 3, said
-    for name in ("E105", "E106", "I131"):
+    for name in ("E105", "E106"):
         assert f"keyspace.{name}" in said
 
 

@@ -35,7 +35,8 @@ class Batch:
     def of(cls, storage: Storage, records: list[Found]) -> Batch:
         """Decode records."""
         datas = storage.data_of_many(list(map(itemgetter(1), records)))
-        is_plain = storage.meta.version == 1 and not storage.schema.fields.has_renames
+        schema = storage.schema
+        is_plain = storage.meta.version == 1 and not schema.fields.has_renames and not schema.rules.plans
         return cls(storage, datas if is_plain else list(map(storage.up_to_date_data, datas)))
 
     def __len__(self) -> int:

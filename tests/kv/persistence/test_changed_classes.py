@@ -201,9 +201,11 @@ def test_an_undeclared_rename_loses_nothing(has_record: bool) -> None:
     if not has_record:
         erase(old, old._storage().schema.fields.key)
     model = define(y=f.IntegerField(default=0))
-    model.objects.get(pk=1).save()
+    for use in (model.objects.first, model.objects.create, run):
+        with pytest.raises((kv.ModelChanged, CommandError), match=r"x seems to have been renamed to y.*db_column='x'"):
+            use()
+    run("--keep", "x")
     model.objects.filter(pk=2).update(y=9)
-    assert "was x renamed to y? If so, give the new field db_column='x'" in reindex(model)
     model = define(y=f.IntegerField(default=0, db_column="x"))
     assert list(model.objects.values_list("y", flat=True)) == [5, 9, 7]
     reindex(model)
@@ -212,7 +214,8 @@ def test_an_undeclared_rename_loses_nothing(has_record: bool) -> None:
 
 def test_an_undeclared_rename_can_be_rolled_back_and_declared() -> None:
     store(f.IntegerField(), [5])
-    reindex(define(y=f.IntegerField(default=0)))
+    define(y=f.IntegerField(default=0))
+    run("--keep", "x")
     assert "renamed" not in reindex(define(x=f.IntegerField()))
     run("--discard", "y")
     reindex(model := define(y=f.IntegerField(default=0, db_column="x")))

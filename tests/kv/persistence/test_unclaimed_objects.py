@@ -36,7 +36,7 @@ def test_a_renamed_app(command: str) -> None:
 @both_commands
 def test_another_alias(command: str) -> None:
     define().objects.create()
-    define({"using": "other"})
+    define({"using": "other"}).objects.create()
     assert "keyspace_dump_models changed.Item --alias default" in run(command)
     assert "claims" not in run(command, "--using=default")
 

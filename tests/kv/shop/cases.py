@@ -92,13 +92,50 @@ class Tools(TestCase):
         self.assertEqual((codes, Item.objects.get(pk=1).count), ([302, 302, 200], 5))
 
     def test_simultaneous_save(self):
-        def save_late(self, request, obj, *rest):
+        def save_late(self, request, obj, *rest, **named):
             Item.objects.update(count=9)
             obj.save()
 
         with mock.patch.object(ItemAdmin, "save_model", save_late):
             page = self.client.post(ADMIN + "1/change/", {"name": "z", "count": 1}, follow=True)
         self.assertContains(page, "was not saved")
+        self.assertContains(page, 'value="z"')
+
+    def test_a_late_duplicate_keeps_the_input_and_shows_no_value(self):
+        def save_late(self, request, obj, *rest, **named):
+            if obj.count == 77:
+                obj.name = "c"
+            obj.save()
+
+        rows = self.rows(1, 2) | {"form-0-count": 50, "form-1-count": 77}
+        with mock.patch.object(ItemAdmin, "save_model", save_late):
+            for url, data in ((ADMIN + "add/", {"name": "z", "count": 77}), (ADMIN, rows)):
+                page = self.client.post(url, data)
+                self.assertContains(page, "another one has the same name.", 1)
+                self.assertContains(page, 'value="77"')
+                self.assertNotContains(page, "name=&#x27;c&#x27;")
+        self.assertNotContains(page, "Another user")
+        self.assertEqual(list(Item.objects.values_list("count", flat=True)), [50, 2, 3])
+
+    def rows(self, *keys):
+        """Return what the list sends for some unedited rows."""
+        data = {"form-TOTAL_FORMS": len(keys), "form-INITIAL_FORMS": len(keys), "_save": 1}
+        for row, key in enumerate(keys):
+            data |= {f"form-{row}-id": key, f"form-{row}-count": key, f"initial-form-{row}-count": key}
+        return data
+
+    def test_the_rows_of_a_refused_list_follow_their_forms(self):
+        Item.objects.create(name="A")
+        Item.objects.filter(pk=2).update(count=9)
+        typed = self.rows(1, 2, 3) | {"form-1-count": 20, "form-2-count": 30}
+        for expected in ([("a", "1"), ("b", "20"), ("c", "30")], [("b", "20"), ("c", "30")]):
+            page = self.client.post(ADMIN, typed)
+            self.assertContains(page, "Another user has changed")
+            changelist = page.context["cl"]
+            rows = list(zip(changelist.result_list, changelist.formset, strict=True))
+            self.assertEqual([(item.name, form["count"].value()) for item, form in rows], expected)
+            self.assertTrue(all(str(item.pk) == form["id"].value() for item, form in rows))
+            Item.objects.filter(pk=1).delete()
 
     def test_commands(self):
         call_command("remove_stale_contenttypes", interactive=False)

@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
+
+import msgpack
 
 from django_keyspace.backend.aliases import keyspace_cache, valid_configs
 from django_keyspace.backend.config.options import Config
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.kv.meta_options import Options
+from django_keyspace.kv.persistence.storage import storage_of
 from django_keyspace.kv.registry import get_models
-from django_keyspace.management.output.tables import counted
 from django_keyspace.operations import MODELS_BASE
 from django_keyspace.operations.range_scans import RangeCount, first_key_call
 from django_keyspace.store.files.folder import STATE_FILE
+from django_keyspace.store.records.record import payload_of
 
 
 class Unclaimed(NamedTuple):
@@ -27,8 +30,15 @@ class Unclaimed(NamedTuple):
     remedy: str
 
     def __str__(self) -> str:
-        objects = counted(self.objects, "object")
+        objects = f"{self.objects:,} object{'' if self.objects == 1 else 's'}"
         return f"CACHES[{self.using!r}] has {objects} of {self.prefix} that no model claims. {self.remedy}"
+
+    def refusal(self, meta: Options) -> str:
+        """Return the message for an empty model that may own these objects."""
+        return (
+            f"{meta.label} has no objects, but {self} If they are not its objects, run manage.py keyspace_reindex "
+            f"{meta.label} --keep {self.prefix}, which deletes nothing."
+        )
 
 
 def find_unclaimed(using: str | None) -> Iterator[Unclaimed]:
@@ -50,8 +60,7 @@ def find_unclaimed(using: str | None) -> Iterator[Unclaimed]:
     }
     metas_by_prefix = {meta.prefix: meta for meta in metas}
     for alias, config in configs.items():
-        has_store = config.is_remote or os.path.exists(os.path.join(config.location, STATE_FILE))
-        if using not in (None, alias) or not has_store:
+        if using not in (None, alias) or not has_store(config):
             continue
         site_prefix = f"{config.model_prefix}:" if config.model_prefix else ""
         # Models are stored in a database of their own, beside the alias's cache keys.
@@ -71,6 +80,46 @@ def find_unclaimed(using: str | None) -> Iterator[Unclaimed]:
                 for call in object_count:
                     object_count.take(execute(*call))
                 yield Unclaimed(alias, prefix, object_count.number, _remedy(alias, prefix, metas_by_prefix.get(prefix)))
+
+
+def hidden_objects(model: Any, all_unclaimed: Iterable[Unclaimed]) -> list[Unclaimed]:
+    """Return the unclaimed objects that a model may have lost through a new name or alias.
+
+    That is possible only if the model has never been written under its present name and alias.
+    """
+    candidates = [unclaimed for unclaimed in all_unclaimed if _may_own(model._meta, unclaimed)]
+    if not candidates or not has_store(valid_configs()[model._meta.using]):
+        return candidates
+    storage = storage_of(model)
+    for prefix in (storage.meta.schema_key, storage.meta.record_prefix):
+        keys, _ = storage._send_operation(*first_key_call(storage.database, prefix, prefix))
+        if keys:
+            return []
+    return candidates
+
+
+def _may_own(meta: Options, unclaimed: Unclaimed) -> bool:
+    """Return True if some objects have a model's prefix, or if most of their fields are the model's."""
+    if unclaimed.prefix == meta.prefix:
+        return True
+    cache = keyspace_cache(unclaimed.using)
+    config = cache._alias_state.config
+    site_prefix = f"{config.model_prefix}:" if config.model_prefix else ""
+    record_prefix = f"r{site_prefix}{unclaimed.prefix}\0".encode()
+    call = ("list", MODELS_BASE + config.database, record_prefix, b"", False, True, 1, True)
+    with contextlib.suppress(KeyspaceError, ValueError, TypeError):  # an outage, or a record that is no object
+        rows, _ = cache._alias_state.safe_engine.execute(*call)
+        for _, record in rows:
+            # Most models have an id, and names with an @ are marks.
+            stored_names = {name for name in msgpack.unpackb(payload_of(record)) if name != "id" and name[0] != "@"}
+            own_names = {name for field in meta.fields for name in (field.name, field.db_column)}
+            return 2 * len(stored_names & own_names) > len(stored_names)
+    return False
+
+
+def has_store(config: Config) -> bool:
+    """Return False for a folder that has no store yet. Asking it anything would create one."""
+    return config.is_remote or os.path.exists(os.path.join(config.location, STATE_FILE))
 
 
 def _database_address(config: Config) -> tuple[str, int]:

@@ -1,1 +1,0 @@
-"""Tests of models that were written for earlier releases."""
