@@ -63,7 +63,7 @@ def test_a_block_keeps_its_results_and_the_record_its_deadline(place: Place, kin
     with getattr(place.cache(evictable=False), kind)() as block:
         total = block.incr("key")
     cache.clear()
-    assert total.result() == cache.get("key") == 2
+    assert total.result == cache.get("key") == 2
     assert cache.ttl("key") == pytest.approx(3600, abs=100)
 
 

@@ -51,11 +51,30 @@ def test_every_kind_of_record_survives_clear(place: Place, settings: Any) -> Non
     assert cache.ttl("list") and cache.ttl("old", version=2) and cache.ttl("hash") is None
 
 
-def test_copied_keys_of_a_redis_client(tmp_path: Path, settings: Any) -> None:
+@pytest.mark.parametrize("how", ["copy", "restore", "replace"])
+def test_what_is_copied_into_a_durable_alias_is_durable(how: str, place: Place, tmp_path: Path, settings: Any) -> None:
+    pages = alias_at(place.location, evictable=True) | {"KEY_PREFIX": "pages"}
+    old = alias_at(tmp_path / "old", evictable=True)
+    records = use(settings, alias_at(place.location), old=old, old_pages=old | {"KEY_PREFIX": "pages"}, pages=pages)
+    values = {"count": 7, "large": [os.urandom(100_000)]}
+    caches["old"].set_many(values)
+    caches["old"].rpush("list", *range(5000))
+    caches["old_pages"].set("page", 1)
+    backup = str(tmp_path / "old.keyspace")
+    assert run("keyspace_backup", "--alias", "old", "--to", backup).code == 0
+    restore = ["keyspace_restore", backup, "--alias", "records", "--yes"]
+    commands = {"copy": ["keyspace_copy", "old", "records"], "restore": restore, "replace": [*restore, "--replace"]}
+    ran = run(*commands[how], *(["--database", "0"] if how == "replace" else []))
+    assert ran.code == 0, ran.error
+    caches["pages"].clear()
+    assert records.get_many(values) == values and records.llen("list") == 5000
+    assert not caches["pages"].has_key("page")
+
+
+def test_old_keys_of_a_redis_client(tmp_path: Path, settings: Any) -> None:
     redis = {"BACKEND": "django_keyspace.backend.DjangoRedisCache"}
-    cache = use(settings, alias_at(tmp_path / "new") | redis, old=alias_at(tmp_path / "old", evictable=True) | redis)
-    caches["old"].client.get_client().incr("invoice")
-    run("keyspace_copy", "old", "records")
+    use(settings, alias_at(tmp_path, evictable=True) | redis).client.get_client().incr("invoice")
+    cache = use(settings, alias_at(tmp_path) | redis)
     assert "has 1 evictable record" in check().out and make_durable().code == 0
     assert cache.status()["kept_records_by_database"][0] == 1 and cache.client.get_client().get("invoice") == b"1"
 
@@ -83,7 +102,8 @@ def test_a_record_beyond_the_end_of_the_scan(tmp_path: Path, settings: Any, monk
 def test_concurrent_writes_are_kept(races: int, tmp_path: Path, settings: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     cache = use(settings, alias_at(tmp_path, evictable=True))
     cache.rpush("list", cache.incr("count", default=0))
-    cache, rewrite, numbers = use(settings, alias_at(tmp_path)), EvictableRecords._rewrite, [1]
+    use(settings, alias_at(tmp_path))  # the writer is a worker that still has the old settings
+    rewrite, numbers = EvictableRecords._rewrite, [1]
 
     def write_first(*arguments: Any) -> Any:
         if len(numbers) <= races:

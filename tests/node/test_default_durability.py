@@ -203,8 +203,8 @@ def test_a_cache_that_deletes_a_durable_record_waits_too(site: Site, how: str) -
     def by_a_script() -> None:
         pytest.importorskip("lupa")
         scripted = KeyspaceCache(site.location, {})
-        scripted.load_script("logout", "function logout(inmap, outmap) kt.db:remove('session') return kt.RVSUCCESS end")
-        scripted.play_script("logout")
+        scripted.load_script("function logout() db:remove('session') end")
+        scripted.script("logout")
 
     site.alias(evictable=False).set(":1:session", 1)
     deletions: dict[str, Callable[[], object]] = {

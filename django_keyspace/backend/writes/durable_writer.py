@@ -45,14 +45,20 @@ def should_become_durable(key: bytes, record: bytes) -> bool:
     return not is_signed(record) or signing_key_index(record) is not None
 
 
+def durable_flags(record: bytes) -> int:
+    """Return the flags of an evictable record once it is non-evictable."""
+    flags = record[FLAGS_AT] & ~int(Flag.EVICTABLE)
+    if not flags & Flag.COMPRESSED:
+        flags &= ~REDIS_KEY  # an append has left this bit of a compressed value, which would now read as that mark
+    return flags
+
+
 def make_durable_call(database: int, key: bytes, record: bytes) -> Call:
     """Return the write that makes a record non-evictable, unless it has changed since it was read.
 
     Only its header changes, so a large collection keeps its pages.
     """
-    flags = record[FLAGS_AT] & ~int(Flag.EVICTABLE | Flag.OVERLAID)
-    if not flags & Flag.COMPRESSED:
-        flags &= ~REDIS_KEY  # an append has left this bit of a compressed value, which would now read as that mark
+    flags = durable_flags(record) & ~int(Flag.OVERLAID)
     value = (record[TYPE_AT], flags, payload_of(record))
     return ("cas", database, unchanged(key, record), value, KEEP)
 
