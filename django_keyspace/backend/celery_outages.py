@@ -55,7 +55,7 @@ def outlasts_outages(call: Callable[_P, _T]) -> Callable[_P, _T]:
             except RECOVERABLE as error:
                 if not _should_wait():
                     raise
-                _log.log(logging.WARNING, type(error), f"A job of Celery waits for the store: {error}")
+                _log.log(logging.WARNING, (type(error),), f"A job of Celery waits for the store: {error}")
             # Workers that lost the node together must not all return at the same moment.
             time.sleep(pause_s * random.uniform(0.5, 1))
             pause_s = min(2 * pause_s, _PAUSE_S_MAX)
