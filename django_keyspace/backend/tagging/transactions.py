@@ -60,6 +60,14 @@ class DeferredInvalidation:
         return any(entry[1] == self.run for entry in self.connection.run_on_commit)
 
 
+class ObjectTransaction(DeferredInvalidation):
+    """Stands for a ``kv.atomic()`` block, which has no connection. The package of models has the subclass."""
+
+    def invalidate_at_commit(self, names: Collection[str], invalidate: Invalidate) -> None:
+        """Call ``invalidate(names)`` once the block has committed."""
+        raise NotImplementedError
+
+
 class _ManualInvalidation(DeferredInvalidation):
     """Runs when a transaction with autocommit off ends, even by a rollback.
 
@@ -196,9 +204,14 @@ def _prune_waiting() -> tuple[DeferredInvalidation, ...]:
     return waiting
 
 
-def watch(invalidation: DeferredInvalidation) -> None:
-    """Add the invalidation of a transaction that is not a database's to those of this context."""
-    _deferred.set((*_prune_waiting(), invalidation))
+def watch(transaction: ObjectTransaction) -> None:
+    """Add a ``kv.atomic()`` block to the transactions of this context."""
+    _deferred.set((*_prune_waiting(), transaction))
+
+
+def open_object_transactions() -> list[ObjectTransaction]:
+    """Return the ``kv.atomic()`` block of this context, if one is open."""
+    return [waiting for waiting in _deferred.get() if isinstance(waiting, ObjectTransaction) and waiting.is_waiting()]
 
 
 def defer(connection: Any, names: Collection[str], invalidate: Invalidate) -> DeferredInvalidation:

@@ -53,6 +53,8 @@ class GuardedReader:
     def read(self) -> Steps[list[Found]]:
         """Return the first matches, in the query's order."""
         for leaf in self._plan.leaves():
+            if leaf.source.index is not None:
+                self._transaction.queried_indexes[self._storage].add(leaf.source.index.name)
             keys = leaf.keys or ()
             for start in range(0, len(keys), PAGE_ROWS_MAX):
                 yield from self._look_up(leaf, keys[start : start + PAGE_ROWS_MAX])

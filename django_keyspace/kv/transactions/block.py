@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import inspect
 import logging
 import time
 from collections.abc import Callable, Iterator
@@ -245,6 +246,12 @@ class AtomicBlock:
         await _pop_block().__aexit__(kind, error, traceback)
 
     def __call__(self, function: Function) -> Function:
+        if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+            raise NotSupported(
+                "kv.atomic() cannot decorate a generator, whose body would run after the block has ended. "
+                "Use a with statement inside it."
+            )
+
         def call(*args: Any, **kwargs: Any) -> Any:
             retries = _Retries(self._alias)
             while True:

@@ -12,7 +12,7 @@ from django_keyspace.backend.cache import KeyspaceCache
 from django_keyspace.backend.sync_async.effects import EffectRunner
 from django_keyspace.kv.errors import Conflict
 from django_keyspace.kv.persistence.indexed_writes import limited_attempts, make_record
-from django_keyspace.kv.transactions.transaction import PlannedSchema, Transaction, planned_schema
+from django_keyspace.kv.transactions.transaction import Transaction, planned_schema
 from django_keyspace.operations import Call, Expire, ops
 from django_keyspace.operations.steps import Steps, map_calls
 from django_keyspace.store.records.record import payload_of
@@ -80,13 +80,16 @@ class Commit(EffectRunner):
         raise self._conflict(f"Objects of {_model_prefix_in(key)} that the block had read have changed or expired")
 
     def _reread_schemas(self) -> Steps[None]:
-        """Take over the current schemas. Raises Conflict unless the pending writes would be planned the same way."""
+        """Take over the current schemas. Raises Conflict unless the block's reads and writes still fit them."""
         schemas = self._transaction.schemas
         for storage, planned in schemas.items():
             storage.schema.forget()
             state = yield from storage.schema.for_writing()
             current = planned_schema(storage, state)
-            if not _still_fits(planned, current):
+            # A class without an index withdraws it, and makes no entries that a guard could notice. Writes do not rely
+            # on that index: keyspace_reindex adds the unchanged entries that they leave out.
+            has_lost_index = not self._transaction.queried_indexes[storage] <= state.ready
+            if has_lost_index or current.stored_names != planned.stored_names:
                 raise self._conflict(f"The stored indexes or fields of {storage.meta.label} have changed")
             schemas[storage] = current
 
@@ -107,13 +110,6 @@ class Commit(EffectRunner):
             return record if sample is None else make_record(payload_of(record), sample)
 
         self._transaction.objects.replace_records(committed_record)
-
-
-def _still_fits(planned: PlannedSchema, current: PlannedSchema) -> bool:
-    """A write relies on complete indexes, and leaves out their unchanged entries. Relying on fewer does no harm."""
-    has_lost_verification = planned.state.is_verified and not current.state.is_verified
-    has_lost_index = not planned.state.ready <= current.state.ready
-    return planned.stored_names == current.stored_names and not has_lost_verification and not has_lost_index
 
 
 def _model_prefix_in(key: bytes) -> str:

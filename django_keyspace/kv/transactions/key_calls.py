@@ -23,18 +23,20 @@ class KeyCalls(Atomic):
         self._transaction = transaction
 
     def _add_call(self, steps: Steps[Any]) -> Reply:
-        return self._queue(lambda block: block._add_call(steps))  # type: ignore[no-any-return]
+        with self._draft() as draft:
+            return draft._add_call(steps)
 
     def _require(self, description: str, kind: str, key: Any, version: Any, *operands: Any) -> None:
-        self._queue(lambda block: block._require(description, kind, key, version, *operands))
+        with self._draft() as draft:
+            draft._require(description, kind, key, version, *operands)
 
-    def _queue(self, add: Any) -> Any:
-        """Make one call on a scratch block, which can be checked before it is taken over."""
-        scratch = Atomic(self._cache)
-        scratch._is_open = self._is_open
-        result = add(scratch)
-        self._take_over(scratch)
-        return result
+    @contextmanager
+    def _draft(self) -> Iterator[Atomic]:
+        """Yield an empty block for one call, which is checked and then taken over."""
+        draft = Atomic(self._cache)
+        draft._is_open = self._is_open
+        yield draft
+        self._take_over(draft)
 
     @contextmanager
     def joined_by(self, inner: Atomic) -> Iterator[None]:

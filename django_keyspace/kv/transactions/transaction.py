@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import threading
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -19,8 +20,9 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeVar
 from django.core.cache import caches
 
 from django_keyspace.backend.direct_writes import is_guarded, write_guards
+from django_keyspace.backend.sync_async.shielding import call_in_thread
 from django_keyspace.backend.tagging import computations
-from django_keyspace.backend.tagging.transactions import DeferredInvalidation, watch
+from django_keyspace.backend.tagging.transactions import Invalidate, ObjectTransaction, watch
 from django_keyspace.exceptions import InvalidArgument, NotSupported, UnknownOutcome
 from django_keyspace.kv.transactions.object_states import ObjectStates
 from django_keyspace.kv.transactions.view import View
@@ -95,7 +97,7 @@ def transaction_for_write(storage: Storage) -> Transaction | None:
     if transaction is not None and transaction.alias != storage.alias:
         raise NotSupported(
             f"{storage.meta.label} would be written to {storage.alias!r} inside kv.atomic(using={transaction.alias!r}), "
-            "and would not be part of that block. Write it after the block, or in kv.on_commit()."
+            "and would not be part of that block. Give the block that alias, or write the object after it."
         )
     if transaction is None and write_guards() and is_guarded(caches[storage.alias]):
         raise NotSupported(
@@ -120,6 +122,7 @@ class Transaction:
 
     Attributes:
         schemas: the written models, each with the schema of its first write.
+        queried_indexes: the names of the indexes that queries have read, by model.
         announcements, callbacks: what follows the commit, in this order.
         lock: the block's tasks may run in several threads.
     """
@@ -132,6 +135,7 @@ class Transaction:
         self.view = View(database)
         self.objects = ObjectStates(self.on_rollback, is_repeated)
         self.schemas: dict[Storage, PlannedSchema] = {}
+        self.queried_indexes: defaultdict[Storage, set[str]] = defaultdict(set)
         self.announcements: list[Announcement] = []
         self.callbacks: list[Callable[[], object]] = []
         self.lock = threading.RLock()
@@ -242,7 +246,19 @@ class Transaction:
         return [writes[key].record for key in keys] if name == "get_many" else []
 
 
-class _UncommittedData(DeferredInvalidation):
+class _Invalidation(NamedTuple):
+    """Repeats an invalidation that was made inside the block. Others may have cached the old data again since."""
+
+    invalidate: Callable[[], object]
+
+    def announce(self, error: UnknownOutcome | None = None) -> None:
+        self.invalidate()
+
+    async def aannounce(self, error: UnknownOutcome | None = None) -> None:
+        await call_in_thread(self.invalidate)
+
+
+class _UncommittedData(ObjectTransaction):
     """Keeps tagged values out of the cache while they may show data that the store does not have.
 
     Attributes:
@@ -256,6 +272,9 @@ class _UncommittedData(DeferredInvalidation):
     def add(self, class_tag: str) -> None:
         self.names.add(class_tag)
         computations.hold_back(self)
+
+    def invalidate_at_commit(self, names: Collection[str], invalidate: Invalidate) -> None:
+        self._transaction.append(self._transaction.announcements, _Invalidation(partial(invalidate, names)))
 
     def concerns(self, names: Collection[str]) -> bool:
         return any(name.partition(":")[0] in self.names for name in names)

@@ -1,0 +1,285 @@
+"""A block commits if, and only if, what it has read is unchanged."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from django.core.cache import cache
+from django.db.models import Count, F, Max, Q, Sum
+
+from django_keyspace import kv
+from django_keyspace.exceptions import ConditionFailed, InvalidArgument, NotSupported
+from django_keyspace.kv.transactions import view
+from tests.kv.transactions.shop import Receipt, Ticket, discarded, outside, receiving
+from tests.support.waiting import await_condition
+
+pytestmark = pytest.mark.usefixtures("alias")
+
+tickets: Any = Ticket.objects
+
+
+@pytest.fixture(autouse=True)
+def stock(alias: object) -> None:
+    tickets.bulk_create([Ticket(2, "ada", code=20), Ticket(3, "ada", code=30), Ticket(4, "bob"), Ticket(6, "ada")])
+
+
+def add(pk: int, buyer: str = "eve", **values: object) -> Callable[[], object]:
+    return lambda: tickets.create(pk=pk, buyer=buyer, **values)
+
+
+def change(pk: int, **values: object) -> Callable[[], object]:
+    return lambda: tickets.filter(pk=pk).update(**values)
+
+
+def failed_inner_read() -> None:
+    with discarded():
+        tickets.get(pk=2)
+
+
+CONFLICTS = {
+    "object": (lambda: tickets.get(pk=2), change(2, price=5)),
+    "async object": (lambda: asyncio.run(tickets.aget(pk=2)), change(2, price=5)),
+    "refresh": (lambda: Ticket(pk=2).refresh(), change(2, price=5)),
+    "ttl": (lambda: Ticket(pk=2).ttl(), lambda: Ticket(pk=2).touch(60)),
+    "deleted": (lambda: tickets.get(pk=2), lambda: Ticket(pk=2).delete()),
+    "missing key": (lambda: tickets.filter(pk=9).exists(), add(9)),
+    "missing unique value": (lambda: tickets.filter(code=9).exists(), add(9, code=9)),
+    "count": (lambda: tickets.filter(buyer="ada").count(), add(9, "ada")),
+    "groups": (lambda: list(tickets.values("buyer").annotate(Count("pk"))), add(9)),
+    "distinct": (lambda: list(tickets.values("buyer").distinct()), add(9)),
+    "empty result": (lambda: list(tickets.filter(buyer="eve")), change(4, buyer="eve")),
+    "residual": (lambda: tickets.filter(buyer="ada", price=5).exists(), change(3, price=5)),
+    "sum": (lambda: tickets.aggregate(Sum("price")), add(9)),
+    "maximum": (lambda: tickets.aggregate(Max("code")), add(9, code=31)),
+    "first": (lambda: tickets.filter(buyer="ada").first(), add(1, "ada")),
+    "last": (lambda: tickets.filter(buyer="ada").last(), add(9, "ada")),
+    "skipped row": (lambda: list(tickets.order_by("pk")[2:3]), lambda: Ticket(pk=2).delete()),
+    "union": (lambda: list(tickets.filter(Q(buyer="eve") | Q(pk=2))), add(9)),
+    "subquery": (lambda: Receipt.objects.filter(pk__in=tickets.values("pk")).exists(), add(9)),
+    "iterator": (lambda: list(tickets.iterator()), add(9)),
+    "inclusive bound": (lambda: list(tickets.filter(pk__lte=5)), add(5)),
+    "failed inner block": (failed_inner_read, change(2, price=5)),
+    "same key": (add(9), add(9)),
+    "same unique value": (add(8, code=9), add(9, code=9)),
+    "update of nothing": (change(9, price=5), add(9)),
+}
+COMMITS = {
+    "other object": (lambda: tickets.get(pk=2), change(3, price=5)),
+    "neighbouring value": (lambda: tickets.filter(buyer="ada").count(), add(9, "adb")),
+    "longer value": (lambda: tickets.filter(buyer="ada").count(), add(9, "adam")),
+    "exclusive end": (lambda: list(tickets.filter(pk__lt=4)), change(4, price=5)),
+    "exclusive start": (lambda: list(tickets.filter(pk__gt=3)), change(3, price=5)),
+    "exclusive end of an index": (lambda: list(tickets.filter(code__lt=30)), lambda: Ticket(pk=3).delete()),
+    "after the first": (lambda: tickets.filter(buyer="ada").first(), lambda: Ticket(pk=3).delete()),
+    "before the last": (lambda: tickets.filter(buyer="ada").last(), add(5, "ada")),
+    "below the maximum": (lambda: tickets.aggregate(Max("code")), add(9, code=25)),
+    "after the ties": (lambda: list(tickets.order_by("-buyer", "price")[:1]), change(2, price=5)),
+    "other model": (lambda: list(tickets.all()), Receipt.objects.create),
+}
+
+
+@pytest.mark.parametrize("case", CONFLICTS)
+def test_a_change_of_the_answer_is_a_conflict(case: str) -> None:
+    read, write = CONFLICTS[case]
+    with pytest.raises(kv.Conflict, match=r"together\.ticket that the block had read"), kv.atomic() as block:
+        read()
+        outside(write)
+        Receipt.objects.create(note="mine")
+        block.set("sold", 1)
+    assert not Receipt.objects.filter(note="mine").exists()
+    assert cache.get("sold") is None
+
+
+@pytest.mark.parametrize("case", COMMITS)
+def test_another_change_is_none(case: str) -> None:
+    read, write = COMMITS[case]
+    with kv.atomic():
+        read()
+        outside(write)
+        Receipt.objects.create(note="mine")
+    assert Receipt.objects.filter(note="mine").count() == 1
+
+
+def test_a_block_with_only_keys_is_guarded_and_one_without_writes_is_not() -> None:
+    with kv.atomic():
+        tickets.get(pk=2)
+        outside(change(2, price=5))
+    with pytest.raises(kv.Conflict), kv.atomic() as block:
+        block.set("price", tickets.get(pk=2).price)
+        block.require_present("missing")  # the conflict comes first, since a retry may decide otherwise
+        outside(change(2, price=6))
+
+
+def test_the_next_read_of_a_popular_key_sees_the_commit() -> None:
+    cache.set("left", 10)
+    assert {cache.get("left") for _ in range(20)} == {10}
+    with kv.atomic() as block:
+        Receipt.objects.create()
+        block.decr("left")
+    assert cache.get("left") == 9
+
+
+def test_an_expired_object_is_a_conflict() -> None:
+    ticket = tickets.get(pk=2)
+    with pytest.raises(kv.Conflict), kv.atomic():
+        outside(lambda: ticket.touch(60))
+        tickets.get(pk=2)
+        outside(lambda: ticket.touch(0.01))
+        await_condition(lambda: not outside(tickets.filter(pk=2).exists))
+        Receipt.objects.create()
+
+
+def test_reads_repeat_so_that_a_rival_causes_no_error_before_the_end() -> None:
+    statements = []
+    with pytest.raises(kv.Conflict), kv.atomic():
+        ticket = tickets.get(pk=2)
+        next_code = tickets.aggregate(Max("code"))["code__max"] + 1
+        outside(change(2, price=5))
+        outside(add(9, code=next_code))
+        assert tickets.get(pk=2).price == 10
+        assert not tickets.filter(code__gt=30).exists()
+        ticket.save()
+        tickets.create(pk=8, code=next_code)
+        statements.append("done")
+    assert statements == ["done"]
+
+
+@pytest.mark.parametrize("order", ["pk", "-pk", "buyer", "-buyer"])
+def test_a_walk_over_several_pages_sees_own_writes_and_guards_every_gap(order: str) -> None:
+    tickets.all().delete()
+    tickets.bulk_create(Ticket(pk, f"{pk:04}") for pk in range(0, 800, 2))
+    expected = sorted({*range(0, 800, 2), 499, 501, 901} - {498, 0}, reverse=order.startswith("-"))
+    for rival in (1, 299, 497, 799):
+        with pytest.raises(kv.Conflict), kv.atomic():
+            tickets.bulk_create(Ticket(pk, f"{pk:04}") for pk in (499, 501, 901))
+            tickets.filter(pk__in=[0, 498]).delete()
+            assert list(tickets.order_by(order).values_list("pk", flat=True)) == expected
+            outside(add(rival, f"{rival:04}"))
+        Ticket(pk=rival).delete()
+
+
+def test_long_index_values_keep_their_order_in_a_slice() -> None:
+    tickets.bulk_create(Ticket(pk, "x" * 1500 + str(pk)) for pk in range(10, 20))
+    with kv.atomic():
+        add(20, "x" * 1500 + "115")()
+        matches = tickets.filter(buyer__startswith="x" * 1200).order_by("buyer")
+        assert [ticket.pk for ticket in matches[:4]] == [10, 11, 20, 12]
+    assert tickets.filter(pk=20).exists()
+
+
+def test_a_block_is_refused_beyond_its_limits_and_stays_usable(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(view, "READ_KEYS_MAX", 3)
+    monkeypatch.setattr(view, "WRITTEN_KEYS_MAX", 10)
+    with kv.atomic():
+        with pytest.raises(InvalidArgument, match="read at most 3 objects"):
+            tickets.count()
+        with pytest.raises(InvalidArgument, match="write at most 10 objects"):
+            tickets.bulk_create(Ticket(pk) for pk in range(10, 16))
+        tickets.bulk_create((Ticket(pk) for pk in range(20, 25)), batch_size=1)
+    assert list(tickets.filter(pk__gte=10).values_list("pk", flat=True)) == [20, 21, 22, 23, 24]
+
+
+@pytest.mark.exhaustive
+def test_the_largest_block_commits() -> None:
+    tickets.bulk_create(Ticket(pk, "many") for pk in range(10, 12_000))
+    with kv.atomic():
+        assert tickets.filter(buyer="many").count() == 11_990
+        tickets.bulk_create(Ticket(pk, code=pk) for pk in range(20_000, 35_000))
+    assert tickets.count() == 4 + 11_990 + 15_000
+
+
+# ------------------------------------------------------------------------------------------------- retries
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_function_is_repeated_and_changes_everything_once(is_async: bool) -> None:
+    prices = []
+    receipt = Receipt.objects.create()
+
+    def discount() -> int:
+        ticket = tickets.select_for_update().get(pk=2)
+        prices.append(ticket.price)
+        ticket.price -= 1
+        ticket.save()
+        receipt.incr("views")
+        with cache.atomic() as block:
+            block.incr("discounts", default=0)
+        if len(prices) < 4:
+            outside(change(2, price=F("price") + 10))
+        return int(ticket.price)
+
+    async def adiscount() -> int:
+        return discount()
+
+    result = asyncio.run(kv.atomic(retry=True)(adiscount)()) if is_async else kv.atomic(retry=True)(discount)()
+    assert (prices, result, tickets.get(pk=2).price) == ([10, 20, 30, 40], 39, 39)
+    assert (cache.get("discounts"), receipt.views, receipt.refresh().views) == (1, 1, 1)
+
+
+def test_retries_end(monkeypatch: pytest.MonkeyPatch) -> None:
+    times_s = iter(range(0, 10**9, 1000))
+    monkeypatch.setattr("django_keyspace.kv.persistence.indexed_writes.steady_s", lambda: next(times_s))
+    monkeypatch.setattr("django_keyspace.kv.persistence.indexed_writes._ATTEMPTS_MIN", 2)
+
+    @kv.atomic(retry=True)
+    def always_loses() -> None:
+        change(2, price=1)()
+        outside(change(2, price=F("price") + 1))
+
+    with pytest.raises(kv.Conflict, match="each of 2 attempts"):
+        always_loses()
+
+
+def test_only_the_conflict_of_the_own_commit_is_repeated() -> None:
+    runs = []
+
+    def conflict(**details: object) -> None:
+        raise kv.Conflict("of a receiver")
+
+    @kv.atomic(retry=True)
+    def sell(condition_fails: bool) -> None:
+        runs.append(1)
+        Receipt.objects.create()
+        if condition_fails:
+            with cache.atomic() as block:
+                block.require_present("missing")
+
+    with pytest.raises(ConditionFailed):
+        sell(True)
+    with receiving(kv.post_save, conflict), pytest.raises(kv.Conflict, match="of a receiver"):
+        sell(False)
+    assert (len(runs), Receipt.objects.count()) == (2, 1)
+
+
+def test_without_retry_a_decorated_function_raises() -> None:
+    @kv.atomic
+    def sell() -> None:
+        change(2, price=1)()
+        outside(change(2, price=5))
+
+    with pytest.raises(kv.Conflict, match="retry=True"):
+        sell()
+
+
+@pytest.mark.parametrize(
+    "write",
+    [
+        lambda ticket: ticket.save(),
+        lambda ticket: ticket.save(update_fields=["price"]),
+        lambda ticket: (ticket.incr("price"), ticket.save()),
+        lambda ticket: tickets.bulk_update([ticket], ["price"]),
+    ],
+)
+def test_a_repeated_function_refuses_an_object_from_before(write: Callable[[Any], object]) -> None:
+    ticket = tickets.get(pk=2)
+    with pytest.raises(NotSupported, match="a retry would change it twice"):
+        kv.atomic(retry=True)(write)(ticket)
+    kv.atomic(retry=True)(lambda: write(ticket.refresh()))()
+
+
+def test_a_with_statement_cannot_be_repeated() -> None:
+    with pytest.raises(NotSupported, match="cannot be repeated"), kv.atomic(retry=True):
+        pass
