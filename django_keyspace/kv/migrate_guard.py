@@ -59,7 +59,8 @@ def _unenforced_indexes(model: Any) -> Iterator[str]:
     label = storage.meta.label
     for name, index in storage.meta.indexes.items():
         if index.unique and name not in state.ready and storage._run(storage.number_of_records()):
+            rule = index.title if index.is_partial else f"that {', '.join(index.field_names)} is unique"
             yield (
-                f"{label} does not enforce yet that {', '.join(index.field_names)} is unique. Once no process writes "
-                f"with the former class, run manage.py keyspace_reindex {label}."
+                f"{label} does not enforce yet {rule}. Once no process writes with the former class, run "
+                f"manage.py keyspace_reindex {label}."
             )

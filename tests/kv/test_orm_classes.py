@@ -171,9 +171,9 @@ async def test_asave_calls_a_save_that_is_patched_after_the_class_was_created(de
 
 def test_errors_name_the_remedy(define: Define, caplog: pytest.LogCaptureFixture) -> None:
     model = define(n=f.TextField())
-    with pytest.raises(ConfigurationError, match="'once' can have only fields and a name, not expressions"):
+    with pytest.raises(ConfigurationError, match="'once' cannot have expressions"):
         define(meta={"constraints": [f.UniqueConstraint(Lower("n"), name="once")]}, n=f.TextField())
-    with pytest.raises(kv.NotSupported, match=r"update\(\) with F\(\), or hold a cache.lock"):
+    with pytest.raises(kv.NotSupported, match=r"needs a block of kv\.atomic"):
         model.objects.select_for_update()
     with pytest.raises(AttributeError, match=r"Use django\.db\.models\.CharField"):
         kv.CharField()
