@@ -6,11 +6,11 @@ A rollback gives an object its former record, and takes back the values that the
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.exceptions import NotSupported
 from django_keyspace.kv.records import ModelState
 
@@ -89,6 +89,8 @@ def _restore_value(obj: Model, name: str, former: object, result: object) -> Non
 
 def _is_same(value: object, other: object) -> bool:
     """Compare by value too, because ``refresh()`` reads a result anew."""
-    with contextlib.suppress(Exception):  # a custom field's values may refuse a comparison
+    try:
         return value is other or (value == other) is True
-    return False
+    except Exception as error:  # a custom field's values may refuse a comparison
+        reraise_interrupt(error)
+        return False
