@@ -1,7 +1,8 @@
 """Finds the record of a key that is a member of ``class Key(str, Enum)``.
 
-A new record is stored under the member's value, such as ``prices``. Releases before 0.19.0 used its ``str()``, such as
-``Key.PRICES``, in calls for one key. A record under that name stays there, so that those releases still find it.
+Such a key has two names: its value, such as ``prices``, and its ``str()``, such as ``Key.PRICES``. Every call finds a
+record under either. A new record gets the name under which releases before 0.19.0 look for it: the value in
+``set_bulk``, and the ``str()`` in other calls.
 """
 
 from __future__ import annotations
@@ -12,17 +13,18 @@ from django_keyspace.operations.steps import Steps
 from django_keyspace.store.records.record import revision_of, unchanged
 
 
-def find_member(database: int, member: str, *, for_write: bool) -> Steps[bytes]:
+def find_member(database: int, member: str, *, for_write: bool, in_bulk: bool) -> Steps[bytes]:
     """Return the stored key of a member. If both its names have a record, the later one counts.
 
     Arguments:
         for_write: also delete the earlier record, which would come back once the later one is removed or has expired.
+        in_bulk: without a record, return the value instead of the ``str()``.
     """
     value_key = encode_name(member)
     text_key = encode_key(member)
     value_record, text_record = yield from ops.get_many(database, [value_key, text_key])
     if text_record is None:
-        return value_key
+        return value_key if in_bulk or value_record is not None else text_key
     if value_record is None:
         return text_key
 

@@ -43,9 +43,12 @@ def test_a_member_is_its_value_without_a_serializer_too(db: KyotoTycoon) -> None
     assert plain_argument(db._serializer, State.PAID, encode_value=False) == b"paid"
 
 
-def test_a_new_record_of_a_member_is_under_its_value(db: KyotoTycoon) -> None:
+def test_a_new_record_of_a_member_is_where_earlier_releases_look_for_it(db: KyotoTycoon) -> None:
     db.set(State.PAID, 1)
-    assert db.keys() == db.match_prefix(State.PAID) == ["paid"]
+    assert db.keys() == ["State.PAID"]
+    db.clear()
+    db.set_bulk({State.PAID: 1})
+    assert db.keys() == ["paid"]
 
 
 @pytest.mark.parametrize("names", [["paid"], ["State.PAID"], ["paid", "State.PAID"], ["State.PAID", "paid"]])
