@@ -13,6 +13,7 @@ from django.db.models import Count, F, Max, Q, Sum
 from django_keyspace import kv
 from django_keyspace.exceptions import ConditionFailed, InvalidArgument, NotSupported
 from django_keyspace.kv.transactions import view
+from django_keyspace.store.records.key_limit import STORED_KEY_BYTES_MAX
 from tests.kv.transactions.shop import Receipt, Ticket, discarded, outside, receiving
 from tests.support.waiting import await_condition
 
@@ -161,6 +162,7 @@ def test_a_walk_over_several_pages_sees_own_writes_and_guards_every_gap(order: s
         Ticket(pk=rival).delete()
 
 
+@pytest.mark.skipif(STORED_KEY_BYTES_MAX < 1024, reason="a store on Windows has shorter keys")
 def test_long_index_values_keep_their_order_in_a_slice() -> None:
     tickets.bulk_create(Ticket(pk, "x" * 1500 + str(pk)) for pk in range(10, 20))
     with kv.atomic():
