@@ -7,7 +7,9 @@ release. So the alias reads the records first, and rewrites the evictable ones w
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterator
+from contextvars import ContextVar
 from typing import Any, Final
 
 from django_keyspace.backend.values.codec import signing_key_index
@@ -32,6 +34,18 @@ _KEEP_FLAGS: Final = frozenset(
 _MAY_KEEP_FLAGS: Final = _KEEP_FLAGS | BLOCKS
 _ATTEMPTS: Final = 5
 """How often a record is rewritten while others keep changing it."""
+
+_are_known_durable: Final = ContextVar("django_keyspace_records_are_durable", default=False)
+
+
+@contextlib.contextmanager
+def records_known_durable() -> Iterator[None]:
+    """Spare the writes in the block their extra read. Only durable aliases may ever have written their keys."""
+    token = _are_known_durable.set(True)
+    try:
+        yield
+    finally:
+        _are_known_durable.reset(token)
 
 
 def should_become_durable(key: bytes, record: bytes) -> bool:
@@ -101,6 +115,8 @@ class DurableWriterEngine(Steppable):
 
     def _write_durably(self, call: Call) -> Steps[Any]:
         """Make the records of a write non-evictable, run it, and return its result."""
+        if _are_known_durable.get():
+            return (yield call)
         keys = list(dict.fromkeys(self._keys_that_keep_flags(call)))
         for _ in range(_ATTEMPTS if keys else 0):
             rewrites = yield from self._rewrites_for(keys)
