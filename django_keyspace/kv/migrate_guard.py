@@ -5,6 +5,7 @@ This is no system check. Those would also stop ``keyspace_reindex``, which is th
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Iterator
 from typing import Any
 
@@ -31,14 +32,14 @@ def unsafe_changes() -> Iterator[str]:
     configs = valid_configs()
     # The system checks report a model that cannot be used at all.
     models = [model for model in get_models() if model._meta.using in configs and not model._meta.problems]
-    all_unclaimed = list(find_unclaimed(None)) if models else []
+    list_unclaimed = functools.cache(lambda: list(find_unclaimed(None)))
     unreachable_aliases = set()
     for model in models:
         meta = model._meta
         if meta.using in unreachable_aliases:
             continue
         try:
-            for unclaimed in hidden_objects(model, all_unclaimed):
+            for unclaimed in hidden_objects(model, list_unclaimed):
                 yield unclaimed.refusal(meta)
             if has_store(configs[meta.using]):
                 yield from _unenforced_indexes(model)

@@ -175,17 +175,18 @@ def test_a_query_with_a_subquery_can_be_pickled(embedded_alias: None, db: None) 
 
 def load(path: Path, rows: list[dict[str, Any]], *flags: str) -> None:
     path.write_text(json.dumps([{"model": "like_orm.thing", **row} for row in rows]))
-    call_command("keyspace_load_models", str(path), *flags, "--yes", "--skip-checks", verbosity=0)
+    call_command("keyspace_load_models", str(path), *flags, "--skip-checks", verbosity=0)
 
 
 def test_loading_drops_no_field_unasked(define: Define, tmp_path: Path) -> None:
     things = define(mobile=f.TextField()).objects
+    things.create(mobile="stored")
     rows = [{"pk": 1, "fields": {"phone": "1"}}]
     with pytest.raises(CommandError, match=r"'phone'.*--ignorenonexistent"):
         load(tmp_path / "dump", rows)
-    assert not things.exists()
-    load(tmp_path / "dump", rows, "--ignorenonexistent")
-    assert things.exists()
+    assert things.get().mobile == "stored"
+    load(tmp_path / "dump", rows, "--ignorenonexistent", "--yes")
+    assert things.get().mobile == ""
 
 
 @pytest.mark.parametrize("key", [{}, {"id": f.UUIDField(primary_key=True, default=uuid.uuid4)}], ids=["id", "uuid"])
@@ -198,7 +199,7 @@ def test_loading_finds_objects_by_their_natural_keys(define: Define, tmp_path: P
     plans = define(objects=Plans(), **body, **key).objects
     basic = plans.create(code="basic", n=0)
     rows = [{"fields": {"code": code, "n": n}} for n, code in enumerate(["new", "basic", "new"])]
-    load(tmp_path / "dump", rows)
+    load(tmp_path / "dump", rows, "--yes")
     assert sorted(plans.values_list("code", "n")) == [("basic", 1), ("new", 2)]
     assert plans.get(code="basic") == basic
 

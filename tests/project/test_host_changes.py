@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib.util
 import json
 import subprocess
 import sys
@@ -14,6 +15,7 @@ from tests.support.doc_pages import ROOT, codes, read, table_rows
 PAGE = read("docs/reference/host-process.md")
 ONLY_WITH_GREENLETS = {"kombu.utils.functional.sleep"}
 """This patch needs a Celery worker that gevent has patched, which the test's process is not."""
+OF_MISSING_PACKAGES = set() if importlib.util.find_spec("import_export") else {"Resource.import_data"}
 
 
 def listed(table: str) -> set[str]:
@@ -33,7 +35,7 @@ def test_the_page_lists_exactly_the_patches_of_a_process(tmp_path: Path) -> None
     done = subprocess.run([sys.executable, "-P", program, tmp_path], capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     changes = {step: set(names) - listed("Hook") for step, names in json.loads(done.stdout).items()}
-    assert set().union(*changes.values()) == listed("What") - ONLY_WITH_GREENLETS
+    assert set().union(*changes.values()) == listed("What") - ONLY_WITH_GREENLETS - OF_MISSING_PACKAGES
     assert changes["import_package"] == {"sys.meta_path"}
     assert changes["use_cache"] == changes["use_tags"] == changes["track_tables"] == set()
     assert changes["commit"] == changes["invalidate_with_autocommit_off"]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 import msgpack
@@ -82,20 +82,18 @@ def find_unclaimed(using: str | None) -> Iterator[Unclaimed]:
                 yield Unclaimed(alias, prefix, object_count.number, _remedy(alias, prefix, metas_by_prefix.get(prefix)))
 
 
-def hidden_objects(model: Any, all_unclaimed: Iterable[Unclaimed]) -> list[Unclaimed]:
+def hidden_objects(model: Any, list_unclaimed: Callable[[], list[Unclaimed]]) -> list[Unclaimed]:
     """Return the unclaimed objects that a model may have lost through a new name or alias.
 
     That is possible only if the model has never been written under its present name and alias.
     """
-    candidates = [unclaimed for unclaimed in all_unclaimed if _may_own(model._meta, unclaimed)]
-    if not candidates or not has_store(valid_configs()[model._meta.using]):
-        return candidates
-    storage = storage_of(model)
-    for prefix in (storage.meta.schema_key, storage.meta.record_prefix):
-        keys, _ = storage._send_operation(*first_key_call(storage.database, prefix, prefix))
-        if keys:
-            return []
-    return candidates
+    if has_store(valid_configs()[model._meta.using]):
+        storage = storage_of(model)
+        for prefix in (storage.meta.schema_key, storage.meta.record_prefix):
+            keys, _ = storage._send_operation(*first_key_call(storage.database, prefix))
+            if keys:
+                return []
+    return [unclaimed for unclaimed in list_unclaimed() if _may_own(model._meta, unclaimed)]
 
 
 def _may_own(meta: Options, unclaimed: Unclaimed) -> bool:

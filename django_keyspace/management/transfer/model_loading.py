@@ -129,20 +129,20 @@ def _entries_of_list(first_line: bytes, stream: BinaryIO, line_number: int) -> I
         )
 
 
-def would_replace(stream: BinaryIO, using: str | None) -> bool:
+def would_replace(stream: BinaryIO, using: str | None, ignore_unknown: bool) -> bool:
     """Return whether a file has an object that is stored already. This changes nothing."""
-    for _, items in groupby(_valid_objects(stream, using), lambda item: item.storage):
+    for _, items in groupby(_valid_objects(stream, using, ignore_unknown), lambda item: item.storage):
         while block := list(islice(items, BLOCK_OBJECTS)):
             if any_is_stored(block):
                 return True
     return False
 
 
-def _valid_objects(stream: BinaryIO, using: str | None) -> Iterator[Dumped]:
+def _valid_objects(stream: BinaryIO, using: str | None, ignore_unknown: bool) -> Iterator[Dumped]:
     """Yield a file's objects up to the first invalid one. The load stops there too, and reports it."""
     with contextlib.suppress(KeyspaceError):
         for entry in entries_of(stream):
-            yield read_object(entry.content, using=using, ignore_unknown=True)
+            yield read_object(entry.content, using=using, ignore_unknown=ignore_unknown)
 
 
 class InvalidEntry(Exception):

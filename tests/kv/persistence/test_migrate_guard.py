@@ -69,6 +69,23 @@ def test_ordinary_changes_pass() -> None:
         assert model.objects.exists()
 
 
+def test_older_code_may_meet_fields_that_were_added_without_the_command() -> None:
+    define().objects.create()
+    define(a=text()).objects.create()
+    define(a=text(), b=text()).objects.create()
+    model = define(a=text())
+    migrate()
+    assert model.objects.count() == 3
+
+
+def test_older_code_may_return_to_a_model_that_was_changed_while_empty() -> None:
+    define(a=text()).objects.create().delete()
+    define(b=text()).objects.create()
+    model = define(a=text())
+    migrate()
+    assert model.objects.count() == 1
+
+
 def test_a_new_unique_field() -> None:
     define(login=text(unique=True))
     migrate()
