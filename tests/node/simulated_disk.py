@@ -110,7 +110,7 @@ class Syncs:
             with open(self.folder / "syncs", "a") as log:
                 log.write(f"{path.name}\n")
             await_condition(lambda: not (self.folder / "stall").exists())
-            if path.name == DATA_FILE and (self.folder / "fail").exists():
+            if is_kept and path.name == DATA_FILE and (self.folder / "fail").exists():
                 self.skipped = {at: content[at : at + PAGE_BYTES] for at in range(0, len(content), PAGE_BYTES)}
                 raise OSError(errno.EIO, "Input/output error")
             if is_kept:

@@ -31,7 +31,7 @@ from django_keyspace.node.data_folder import STORE_FOLDER
 from django_keyspace.node.process import free_ports
 from django_keyspace.operations import MODELS_BASE
 from django_keyspace.store import Store, StoreOptions, open_store
-from django_keyspace.store.files.folder import DATA_FILE
+from django_keyspace.store.files.folder import DATA_FILE, FAILED_SYNC_FILE
 from django_keyspace.store.registry import forget_store
 from tests.node.simulated_disk import Disk, replace_syncs, running_on_a_disk
 from tests.store.helpers import val
@@ -110,10 +110,13 @@ class Site:
             connection.sendall(b"\xc8" + request)
             assert connection.recv(1) == b"\0"
 
-    def keys_after_a_power_cut(self) -> set[str]:
+    def keys_after_a_power_cut(self, *, with_failure_noted: bool = False) -> set[str]:
         folder = self.disk.folder.parent / uuid.uuid4().hex
         self.disk.copy_after_a_power_cut(folder)
-        store = Store(str(folder), StoreOptions())
+        if with_failure_noted:
+            original = self.disk.node.data / STORE_FOLDER if self.ports else Path(self.location)
+            shutil.copy(original / FAILED_SYNC_FILE, folder)
+        store = Store(str(folder), StoreOptions(keeps_checkpoint=bool(self.ports)))
         try:
             return store.read_transaction("list", all_keys)
         finally:
@@ -257,14 +260,18 @@ def test_a_stalled_sync_holds_up_only_the_writes_that_need_it(site: Site) -> Non
     assert "second" in site.keys_after_a_power_cut()
 
 
-def test_a_write_raises_while_syncs_fail_and_is_safe_again_afterwards(site: Site) -> None:
+@pytest.mark.parametrize("was_idle", [False, True])
+def test_a_write_raises_while_syncs_fail_and_is_safe_again_afterwards(site: Site, was_idle: bool) -> None:
     records = site.alias(evictable=False)
     records.set("before", 1)
+    if was_idle:
+        records.shutdown()  # a folder is then marked as clean
     with site.disk.suffering("fail"):
         with pytest.raises(UnknownOutcome):
             site.save_object("model")
         with pytest.raises(UnknownOutcome):
             asyncio.run(records.aset("async", 1))
+        assert "before" in site.keys_after_a_power_cut(with_failure_noted=True)
     records.set("after", 1)
     assert {"before", "after"} <= site.keys_after_a_power_cut()
 

@@ -219,16 +219,9 @@ def test_moving_to_a_node_needs_only_a_new_location(tmp_path: Path) -> None:
 
 
 @exhaustive
-def test_the_hint_of_w101_moves_the_objects(tmp_path: Path) -> None:
+def test_a_model_in_the_cache_causes_no_warning(tmp_path: Path) -> None:
     site = Site(tmp_path, has_model=True, settings="del CACHES['records']")
     models = (tmp_path / "shop/models.py").read_text()
     site.write("shop/models.py", models.replace('"records"', '"default"'))
     site.write("shop/apps.py", "")
-    site.shell("Player.objects.create(name='ada')")
-    hint = re.search(r"add (CACHES.*) and set Meta.using = 'records'.* run: (.*)", site.manage("check"))
-    assert hint is not None
-    site.configure(hint[1])
-    site.write("shop/models.py", models)
-    for command in hint[2].split(" && "):
-        assert "W101" not in site.python(*command.split())
-    assert site.shell("print(Player.objects.get().name)") == "ada"
+    assert "W101" not in site.manage("check")
