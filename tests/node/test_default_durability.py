@@ -25,7 +25,7 @@ import redis
 
 from django_keyspace import keyspace
 from django_keyspace.backend import DurableCache, KeyspaceCache
-from django_keyspace.exceptions import NoConnection, UnknownOutcome
+from django_keyspace.exceptions import DamagedStore, NoConnection, UnknownOutcome
 from django_keyspace.kyoto import KyotoTycoon
 from django_keyspace.node.data_folder import STORE_FOLDER
 from django_keyspace.node.process import free_ports
@@ -274,6 +274,15 @@ def test_a_write_raises_while_syncs_fail_and_is_safe_again_afterwards(site: Site
         assert "before" in site.keys_after_a_power_cut(with_failure_noted=True)
     records.set("after", 1)
     assert {"before", "after"} <= site.keys_after_a_power_cut()
+
+
+def test_the_first_write_to_a_deleted_durable_folder_raises(store_folder: Path) -> None:
+    records = DurableCache(str(store_folder), {})
+    records.set("invoice", 1041)
+    shutil.rmtree(store_folder)
+    for call in (records.incr, records.get):
+        with pytest.raises((UnknownOutcome, DamagedStore), match="deleted or exchanged"):
+            call("invoice")
 
 
 def test_synchronize_syncs_a_client_with_interval(site: Site) -> None:

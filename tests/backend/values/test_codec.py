@@ -170,6 +170,12 @@ def test_values_that_a_serializer_rejects(serializer: str, value: Any) -> None:
         codec(serializer=serializer).encode(value)
 
 
+def test_msgpack_does_not_unpack_a_value_that_is_too_large(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(msgpack, "unpackb", lambda *args, **kwargs: pytest.fail("It was unpacked."))
+    with pytest.raises(ValueTooLarge):
+        codec(serializer="msgpack", value_bytes_max=100).encode(list(range(1000)))
+
+
 def test_appended_text_must_be_utf8_and_within_the_limit() -> None:
     one = codec(value_bytes_max=10)
     assert one.encode_uncompressed("ü") == (ValueType.TEXT, Flag.EVICTABLE, "ü".encode())
