@@ -4,8 +4,6 @@ A ``safe`` read sees every write that was answered before it began. A ``lease`` 
 about the same speed. A ``session`` read sees at least what this session has written and read. A ``dirty`` read sees
 what the node that answers happens to have. An embedded store and a single node have only one state, so all their reads
 are safe.
-
-The level ``request`` is built on these by the cache backend: see ``backend/per_request/request_reads.py``.
 """
 
 from __future__ import annotations

@@ -73,8 +73,7 @@ class Router:
         endpoint = cluster.leader
         if level in ANYWHERE:
             # Any node may answer at this level.
-            wants_leader = prefers_leader or _asks_for_changes(name, arguments)
-            if endpoint is None or not wants_leader:
+            if endpoint is None or not prefers_leader:
                 endpoint = cluster.next_reader((), now_s)
         if endpoint is None:
             return None
@@ -102,18 +101,10 @@ class Router:
             began_s,
             self._timeout_ms,
             self._leader_timeout_ms,
-            prefers_leader=prefers_leader or _asks_for_changes(request.name, request.arguments),
+            prefers_leader=prefers_leader,
             jitter=self._jitter,
             restarts=self._restarts,
         )
         if failed_attempt is not None:
             route.note_first_attempt(failed_attempt.ask, failed_attempt.outcome, failed_attempt.ended_s)
         return route.steps()
-
-
-def _asks_for_changes(name: str, arguments: Sequence[Any]) -> bool:
-    """Return whether a read with a level is ``changes``. A client's position refers to the leader's list of changes."""
-    if name != "at":
-        return False
-    _, _, _, read = arguments
-    return bool(read[0] == "changes")

@@ -12,6 +12,8 @@ from typing import Any, Final, NamedTuple
 
 from django_keyspace.exceptions import Overloaded
 from django_keyspace.node.bulk_writes import BulkWindow
+from django_keyspace.node.leases.grantor import Grantor
+from django_keyspace.node.leases.waiting_writes import Enter, WaitingWrites
 from django_keyspace.operations import Call
 
 CALLS_MAX: Final = 100_000
@@ -36,6 +38,13 @@ class Proposal(NamedTuple):
     writer: int = 0
 
 
+class Leases(NamedTuple):
+    """What a queue needs to keep writes from changing the records that clients may still read from memory."""
+
+    grantor: Grantor
+    waiting: WaitingWrites
+
+
 class WriteQueue:
     """The writes that a node has accepted but not yet answered.
 
@@ -45,9 +54,10 @@ class WriteQueue:
         group_calls_max: a group accepts no further proposal once it has this many calls.
         group_bytes_max: bytes of a group, unless a single proposal is larger.
         now_ms: a monotonic clock.
+        leases: None on a node that grants no read leases.
 
     Attributes:
-        calls: how many writes are pending: deferred (``bulk_writes.py``), queued or in flight.
+        calls: how many writes are pending: waiting for leases, deferred (``bulk_writes.py``), queued or in flight.
         bytes: their approximate size in memory.
         waiting_bytes: the bytes of those that are still queued.
     """
@@ -59,7 +69,9 @@ class WriteQueue:
         group_calls_max: int = GROUP_CALLS_MAX,
         group_bytes_max: int = GROUP_BYTES_MAX,
         now_ms: Callable[[], float] = lambda: 1000 * monotonic(),
+        leases: Leases | None = None,
     ) -> None:
+        self._leases = leases
         self._calls_max = calls_max
         self._bytes_max = bytes_max
         self._group_calls_max = group_calls_max
@@ -81,7 +93,8 @@ class WriteQueue:
     @property
     def in_flight_bytes(self) -> int:
         """The size of the writes that have left the queue, but are not answered yet."""
-        return self.bytes - self.waiting_bytes - self._bulk.deferred_bytes
+        leased_bytes = self._leases.waiting.size_bytes if self._leases else 0
+        return self.bytes - self.waiting_bytes - self._bulk.deferred_bytes - leased_bytes
 
     def put(self, proposal: Proposal) -> None:
         """Queue a proposal. Raises :class:`Overloaded` if too many writes are pending."""
@@ -94,14 +107,30 @@ class WriteQueue:
             )
         self.calls = calls
         self.bytes = size_bytes
+        if self._leases:
+            grantor, waiting = self._leases
+            ready_ms = grantor.accept(id(proposal), proposal.calls, proposal.writer)
+            # While other writes wait, even one that revokes nothing may have to stay behind them.
+            if (ready_ms or waiting.count) and waiting.hold(proposal, ready_ms, self._bulk.put):
+                return
         self._bulk.put(proposal)
+
+    def put_exclusive(self, proposal: Proposal, write: Enter) -> None:
+        """Count a proposal that bypasses the queue, and pass it to ``write`` once the leases on its keys have ended."""
+        self.account(proposal)
+        if self._leases:
+            grantor, waiting = self._leases
+            if ready_ms := grantor.accept(id(proposal), proposal.calls, proposal.writer):
+                waiting.hold_exclusive(proposal, ready_ms, write)
+                return
+        write(proposal)
 
     def _enqueue(self, proposal: Proposal) -> None:
         self.waiting_bytes += proposal.size_bytes
         self._waiting.append(proposal)
 
     def account(self, proposal: Proposal) -> None:
-        """Count a proposal that bypasses the queue."""
+        """Count a proposal that bypasses the queue, and changes no record that a client may hold."""
         self.calls += len(proposal.calls)
         self.bytes += proposal.size_bytes
 
@@ -137,6 +166,8 @@ class WriteQueue:
             self.calls -= len(calls)
             self.bytes -= size_bytes
             self._bulk.finished(proposal)
+            if self._leases:
+                self._leases.grantor.finish(id(proposal))
             done(results[begin:end])
             begin = end
         if self.calls:

@@ -20,7 +20,6 @@ from django_keyspace.operations.arguments import (
     INT64_MIN,
     KEY_BYTES_MAX,
     LEVELS,
-    REPORTED_READS_MAX,
     SESSION_ID_BYTES,
     Limits,
 )
@@ -169,36 +168,6 @@ def _is_valid_incr(call: Any, limits: Limits) -> bool:
     )
 
 
-def _is_valid_changes(call: Any, limits: Limits) -> bool:
-    """Return True if a ``changes`` is certainly valid. That call asks which keys were written since a position.
-
-    It also requests some records, each as ``(key, whether the client holds a copy)``, and reports the reads that the
-    client has served from its own copies, as ``(hits, misses, keys)``.
-    """
-    _, database, identity, position, requested_keys, usage_report = call
-    if type(requested_keys) is not tuple or type(usage_report) is not tuple:
-        return False
-    if len(requested_keys) > BATCH_OPERATIONS_MAX:
-        return False
-    for pair in requested_keys:
-        key, is_held = pair
-        if type(pair) is not tuple or type(is_held) is not bool:
-            return False
-        if type(key) is not bytes or not 0 < len(key) <= KEY_BYTES_MAX:
-            return False
-    hits, misses, used_keys = usage_report
-    return (
-        type(database) is type(position) is type(hits) is type(misses) is int
-        and 0 <= database < limits.databases
-        and type(identity) is bytes
-        and len(identity) <= KEY_BYTES_MAX
-        and 0 <= position <= INT64_MAX
-        and 0 <= hits <= REPORTED_READS_MAX
-        and 0 <= misses <= REPORTED_READS_MAX
-        and (used_keys == () or _are_valid_keys(used_keys))
-    )
-
-
 def _is_valid_once(call: Any, limits: Limits) -> bool:
     _, session, sequence, lowest, is_retry, inner, script_result = call
     return (
@@ -241,7 +210,6 @@ _FAST_READ_CHECKS: Final[dict[str, _Check]] = {
     "exists": _is_valid_key_call,
     "length": _is_valid_key_call,
     "ttl": _is_valid_key_call,
-    "changes": _is_valid_changes,
 }
 
 _FAST_CHECKS: Final[dict[str, _Check]] = {

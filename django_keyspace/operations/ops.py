@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import Any, Literal
 
 from django_keyspace.operations import Call, Expire, Value
-from django_keyspace.operations.results import Changes, Members, StoreStatus
+from django_keyspace.operations.results import Members, StoreStatus
 from django_keyspace.operations.steps import Steps
 
 Presence = Literal["always", "absent", "present"]
@@ -80,17 +80,6 @@ def match_similar(
 
 def status() -> Steps[StoreStatus]:
     result: StoreStatus = yield ("status",)
-    return result
-
-
-def changes(
-    database: int,
-    identity: bytes,
-    position: int,
-    wanted: Sequence[tuple[bytes, bool]],
-    uses: tuple[int, int, Sequence[bytes]],
-) -> Steps[Changes]:
-    result: Changes = yield "changes", database, identity, position, wanted, uses
     return result
 
 

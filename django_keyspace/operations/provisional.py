@@ -19,7 +19,7 @@ TermReport = tuple[str, int, str]
 
 LOOKUPS: Final = frozenset({"get", "get_many"})
 """Reads whose result shows which of their records are live."""
-_KEYED_READS: Final = (BY_KEY & DATA_READS) | {"changes"}
+_KEYED_READS: Final = BY_KEY & DATA_READS
 
 
 def is_confirmed(claim: Claim, reports: Iterable[TermReport | None]) -> bool:
@@ -72,7 +72,4 @@ def addresses_of(read: Call) -> list[tuple[int, bytes]]:
     """Return the database and key of each record that a read uses. The read must pass :func:`may_be_provisional`."""
     if read[0] == "batch":
         return [address for inner in read[1] for address in addresses_of(inner)]
-    if read[0] == "changes":
-        _, database, _, _, requested_keys, _ = read
-        return [(database, key) for key, _ in requested_keys]
     return [(read[1], key) for key in named_keys(read) or ()]

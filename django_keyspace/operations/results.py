@@ -2,16 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Literal, TypedDict
 
 Role = Literal["voter", "learner", "node"]
 """A member's role. ``node`` stands for a member whose log is in etcd, where members do not vote."""
-Changes = tuple[bytes, int, int, bytes | Sequence[bytes] | None, Sequence[tuple[int, bytes | None]]]
-"""The result of ``changes``: the store's identity, revision and log time, the changed keys or their digests, and the records.
-
-The changed keys are None if any key may have changed. Each record comes with its position among the wanted keys.
-"""
 
 
 class MemberRow(TypedDict):

@@ -68,7 +68,7 @@ CACHES = {
         "BACKEND": "django_keyspace.backend.KeyspaceCache",
         # On a node, each alias needs its own database. Here the cache leaves database 0 to the records.
         "LOCATION": re.sub("/0$", "/1", NODE_URL) if NODE_URL else str(CACHE_DIR),
-        "OPTIONS": {"timeout_ms": TIMEOUT_MS, "consistency": "request"},
+        "OPTIONS": {"timeout_ms": TIMEOUT_MS},
     },
     "records": {
         "BACKEND": "django_keyspace.backend.DurableCache",

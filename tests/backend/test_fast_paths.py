@@ -18,10 +18,8 @@ from django_keyspace._utils.units import INT64_MAX, INT64_MIN, checked_int64, ch
 from django_keyspace.backend import KeyspaceCache, durable
 from django_keyspace.backend.config.options import make_config
 from django_keyspace.backend.django_redis.options import translate_options
-from django_keyspace.backend.per_request.shared_check import Check, Wait
 from django_keyspace.backend.values.codec import Codec, Unreadable
 from django_keyspace.backend.values.read_cache import ReadCache
-from django_keyspace.store.clock import boot_ns
 from django_keyspace.store.records.record import record_of
 from tests.support.aliases import BOTH_KINDS
 from tests.support.outcomes import outcome
@@ -154,32 +152,14 @@ def test_held_values_are_decoded_as_new_ones_are() -> None:
 def test_the_read_cache_treats_many_entries_as_it_treats_each() -> None:
     def filled() -> ReadCache:
         held = ReadCache(100_000)
-        for digest in range(20):
-            held.offer(("owner", digest), bytes([digest]) * 1_500, b"p" * 1_500)
+        for number in range(20):
+            held.offer(("owner", b"%d" % number), bytes([number]) * 1_500, b"p" * 1_500)
         return held
 
     at_once = filled()
-    at_once.use_all([("owner", 3), ("owner", 1)])
-    at_once.discard_digests("owner", [99, 5, 6])
+    at_once.use_all([("owner", b"3"), ("owner", b"1")])
     singly = filled()
-    for digest in (3, 1):
-        singly.use(("owner", digest))
-    for digest in (99, 5, 6):
-        singly.discard(("owner", digest))
+    for key in (b"3", b"1"):
+        singly.use(("owner", key))
     assert list(at_once._entries) == list(singly._entries)
     assert at_once.used_bytes == singly.used_bytes
-
-
-# ------------------------------------------------------------------------------------------------- reads
-
-
-@pytest.mark.parametrize("ends_in_a_thread", [False, True])
-async def test_a_check_wakes_a_task_from_any_thread(ends_in_a_thread: bool) -> None:
-    check = Check(boot_ns())
-    waiting = asyncio.create_task(Wait(check, boot_ns() + 60 * 10**9).suspend())
-    await asyncio.sleep(0)
-    if ends_in_a_thread:
-        await asyncio.to_thread(check.end)
-    else:
-        check.end()
-    assert await waiting is True

@@ -208,7 +208,7 @@ def test_link_accepts_write_indexes_only_if_it_asked_for_them() -> None:
     assert link.receive(encode((1, "ok", True, 7)) + encode((2, "ok", None))) == [(1, "ok", True, 7), (2, "ok", None)]
     for other in (met_link(), link):
         with pytest.raises(ProtocolError):
-            other.receive(encode((3, "ok", True, 7, 8, 9) if other is link else (3, "ok", True, 7)))
+            other.receive(encode((3, "ok", True, 7, 8, 9, 10) if other is link else (3, "ok", True, 7)))
 
 
 # --- Retries

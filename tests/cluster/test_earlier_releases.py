@@ -5,6 +5,7 @@ from __future__ import annotations
 import subprocess
 import sys
 from contextlib import ExitStack
+from functools import partial
 from itertools import count
 from pathlib import Path
 
@@ -18,6 +19,7 @@ from django_keyspace.testing import running_cluster
 from django_keyspace.testing.cluster import await_found
 from tests.cluster.upgrading import await_caught_up, digests, hand_over, restart, writing
 from tests.management.conftest import run
+from tests.support.copies import is_from_memory, make_popular
 from tests.support.earlier_releases import RELEASES, release_source
 
 from .conftest import SECRET
@@ -166,39 +168,33 @@ from django.core.signals import request_started
 from django_keyspace.backend import KeyspaceCache
 
 cache = KeyspaceCache(sys.argv[1], {"OPTIONS": {"timeout_ms": 60_000, "consistency": "request"}})
-engine, forms = cache._alias_state.engine, []
-update = engine._update
-engine._update = lambda copy, answer, *more: forms.append(type(answer[3]).__name__) or update(copy, answer, *more)
 for line in sys.stdin:
     request_started.send(None)
-    if int(line) % 2:
-        cache.add("visits", 1) or cache.incr("visits")
-    print(cache.get("menu"), cache.get("user:7:name"), forms[-1], flush=True)
+    print(cache.get(line.strip()), cache.set(line.strip(), "from the worker"), flush=True)
 """
 
 
-def test_digests_and_whole_keys_mix(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    earlier = release_source("fb753f4", tmp_path)
+def test_leases_begin_once_the_last_member_without_them_is_upgraded(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    earlier = release_source("805460b", tmp_path)
     monkeypatch.setattr(node_process, "PACKAGE_ROOT", earlier)
     monkeypatch.setenv("KEYSPACE_SECRET", SECRET)
+    keys = map(str, count())
     with running_cluster(3, secret=SECRET) as cluster, ExitStack() as stack:
-        restart(cluster, "n1", OURS)
-        editor = KeyspaceCache(cluster.location, {"OPTIONS": {"timeout_ms": 60_000}})
+        cache = KeyspaceCache(cluster.location, {"OPTIONS": {"timeout_ms": 60_000}})
         command = [sys.executable, "-P", "-c", WORKER, cluster.location]
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
-        workers = [
-            stack.enter_context(subprocess.Popen(command, env=node_process.node_environment(root), **pipes))
-            for root in (earlier, OURS)
-        ]
-        for leader in ("n2", "n1", "n3", "n1"):
+        worker = stack.enter_context(subprocess.Popen(command, env=node_process.node_environment(earlier), **pipes))
+        for upgraded, leader in (("n1", "n2"), ("n2", "n1"), ("n3", "n1")):
+            restart(cluster, upgraded, OURS)
             hand_over(cluster, leader)
-            for turn in range(6):
-                editor.set("user:7:name", turn) if turn % 3 else editor.prune("user:7:")
-                forms = []
-                for worker in workers:
-                    print(turn, file=worker.stdin, flush=True)
-                    _, name, form = worker.stdout.readline().split()
-                    assert name == str(turn if turn % 3 else None)
-                    forms.append(form)
-            assert forms == ["tuple", "bytes" if leader == "n1" else "tuple"]
-        assert editor.get("visits") == 24
+            cache.set(key := next(keys), "popular")
+            read = partial(cache.get, key)
+            if upgraded == "n3":
+                make_popular(cache, read)
+            else:
+                assert not any(is_from_memory(cache, read) for _ in range(100))
+            print(key, file=worker.stdin, flush=True)
+            assert worker.stdout.readline() == "popular True\n"
+            assert read() == "from the worker"

@@ -109,23 +109,3 @@ def test_revisions_at_never_includes_a_later_write(do: Do) -> None:
     await_condition(lambda: do("status")["log_time_ms"] > status["log_time_ms"])
     put(do, b"later")
     assert do("revisions_at", [status["log_time_ms"]])[0] < revision_of(do("get", DB, b"later"))[0]
-
-
-@covers("changes")
-def test_changes_names_the_keys_written_since_a_position(do: Do) -> None:
-    def ask(wanted: list[tuple[bytes, bool]]) -> tuple[object, dict[int, object]]:
-        nonlocal identity, position
-        identity, position, _, keys, records = do("changes", DB, identity, position, wanted, (0, 0, []))
-        return keys and sorted(keys), dict(records)
-
-    identity, position = b"", 0
-    assert ask([(b"a", True)]) == (None, {0: None})
-    put(do, b"a")
-    assert ask([(b"a", True)])[1] == {0: do("get", DB, b"a")}
-    do("set_many", OTHER, [(b"other", val(b"x"))], None)
-    do("batch", [("set", DB, b"b", val(b"x"), None, "always"), ("rename", DB, b"b", b"c")])
-    assert ask([(b"a", True), (b"b", True), (b"d", False)]) == ([b"b", b"c"], {1: None, 2: None})
-    do("prune", DB, b"c")
-    assert ask([])[0] == [b"c"]
-    do("clear", DB, True)
-    assert ask([])[0] is None

@@ -92,7 +92,9 @@ def _input(flags: int, piece_bytes: int, messages: list[Any]) -> bytes:
 def seeds(target: str) -> list[bytes]:
     """The inputs for a target."""
     requests = [(number, *call) for number, call in enumerate(CALLS, 1)]
-    requests += [(90, ("changes", 0, b"", 0, (), (0, 0, ())), "delete", 0, b"k"), (91, ("claim",), "node_term")]
+    question = ("lease", 0, 1, 0, True, (3, (b"k",), (3,)))
+    requests += [(90, question, "delete", 0, b"k"), (91, ("claim",), "node_term")]
+    requests += [(92, question, "get", 0, b"k"), (93, ("claim", question), "get_many", 0, (b"k",))]
     # Wrong arguments for every operation: how many it takes, and of what kind, is found by changing them.
     every = [(number, name, 0, b"k", 1, None) for number, name in enumerate(OPERATIONS, 1)]
     answers = [(1, OK, b"v"), (2, OK, (b"k", None)), (3, OK, ((b"k",), False)), (4, "missing-key", "There is none.")]

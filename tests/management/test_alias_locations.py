@@ -182,7 +182,7 @@ def test_the_node_prints_a_location_for_each_alias(
         assert ("restart it with --durability commit" in node.stdout.read()) is lacks_the_flag
 
 
-def test_printed_settings_recommend_the_request_level_for_caches(settings: Any) -> None:
+def test_printed_settings_keep_the_options(settings: Any) -> None:
     shared = {"OPTIONS": {"timeout_ms": 77}}
     settings.CACHES = entries = {
         "default": entry("/a") | shared,
@@ -192,7 +192,7 @@ def test_printed_settings_recommend_the_request_level_for_caches(settings: Any) 
         "its safe twin": entry("/d"),
     }
     exec("\n".join(location_lines(f"{NODE}/0", site_configs())), {"CACHES": entries})
-    assert [config.consistency for config in site_configs().values()] == ["request", "request", "safe", "dirty", "safe"]
+    assert [config.consistency for config in site_configs().values()] == ["safe", "safe", "safe", "dirty", "safe"]
     assert entries["default"]["OPTIONS"]["timeout_ms"] == 77
 
 

@@ -20,6 +20,7 @@ from django_keyspace.management.commands.keyspace_top import lines_of
 from django_keyspace.management.targets import target_from
 from django_keyspace.management.top import measure_top
 from django_keyspace.node.server.monitoring.reports import count_keys
+from django_keyspace.operations import Limits
 from django_keyspace.protocol.addresses import parse_location
 from django_keyspace.store.stats import call_counts, slow_calls
 from django_keyspace.testing import RunningNode
@@ -80,11 +81,9 @@ def test_prefixes_and_their_sizes(busy: Place) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("place", "consistency"), [("folder", "safe"), ("node", "safe"), ("node", "request")], indirect=["place"]
-)
-def test_misses_by_prefix(place: Place, consistency: str, settings: Any) -> None:
-    options = {"durability": "interval"} if place.kind == "folder" else {"consistency": consistency}
+@pytest.mark.parametrize("place", ["folder", "node"], indirect=True)
+def test_misses_by_prefix(place: Place, settings: Any) -> None:
+    options = {"durability": "interval"} if place.kind == "folder" else {}
     settings.CACHES = {"default": alias_at(place.location, evictable=True, **options)}
     cache: Any = caches["default"]
     cache.set("news:1", 1)
@@ -218,12 +217,12 @@ def test_counting_stops_after_watching(request: pytest.FixtureRequest) -> None:
         (1, "get", 0, [b"k"]),
         (1, "once", 1),
         (1, "set_many", 0, 7),
-        (1, "changes", 0, b"", 0, [7], ()),
+        (1, ("lease", 0, 0, 0, False, (1, (7,), (1,))), "status"),
     ],
 )
 def test_non_requests_are_not_counted(message: Any) -> None:
     counts: dict[tuple[int, bytes], list[int]] = {}
-    count_keys(counts, message, lambda database, key: True)
+    count_keys(counts, message, lambda database, key: True, Limits())
     assert counts == {}
 
 

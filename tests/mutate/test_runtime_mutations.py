@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from . import etcd, runtime, stepwise
+from . import etcd, leases, runtime, stepwise
 from .runtime import NamedTest, Search
 from .runtime_checks import MUTATIONS, verdict_on
 
@@ -22,7 +22,7 @@ def test_is_noticed(name: str) -> None:
 
 
 def test_names_are_unique() -> None:
-    assert len(MUTATIONS) == len(runtime.TABLE) + len(etcd.TABLE) + len(stepwise.TABLE)
+    assert len(MUTATIONS) == len(runtime.TABLE) + len(etcd.TABLE) + len(leases.TABLE) + len(stepwise.TABLE)
 
 
 def unchanged(original: Any) -> Any:

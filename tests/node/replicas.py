@@ -20,7 +20,7 @@ from django_keyspace.node.replication.parts import Parts
 from django_keyspace.node.runtime_settings import RuntimeSettings
 from django_keyspace.node.state.startup import open_state
 from django_keyspace.node.state.state_machine import Machine
-from django_keyspace.operations import SESSION_ID_BYTES, Call
+from django_keyspace.operations import SESSION_ID_BYTES, Call, leases
 from django_keyspace.store import StoreOptions
 from django_keyspace.store.records.record import HEADER_BYTES, ValueType
 from tests.sim.clock import SimClock
@@ -149,6 +149,7 @@ class Node:
             delay_us=lambda: self.write_us,
         )
         self.entry_versions: dict[str, int] = {}
+        self.members_with_leases: set[str] = set()
         parts = Parts(
             clock=self.clock,
             scheduler=scheduler,
@@ -290,9 +291,11 @@ class Cluster:
         return self.nodes[name]
 
     def start(self) -> Node:
-        """Start all nodes. Returns: the leader, once there is one that has committed."""
+        """Start all nodes. Returns: the leader, once there is one that has committed and logs writes at once."""
         for node in self:
             node.start(self.membership)
+        self.leader()
+        self.run(leases.WAIT_MS + 2)
         return self.leader()
 
     def close(self) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from array import array
 from collections.abc import Iterator
 from contextlib import closing
 from typing import Any
@@ -16,7 +15,6 @@ from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.node.commit_log import LocalLog
 from django_keyspace.node.raft import messages
 from django_keyspace.node.server.monitoring.metrics import BUCKETS_S, Histogram, Metrics
-from django_keyspace.operations.change_digests import digests_in, pack_digests
 from django_keyspace.protocol.addresses import parse_location
 from django_keyspace.protocol.frames import FrameReader
 from tests.client.fakes import FakeNode
@@ -78,11 +76,6 @@ def test_a_whole_frame_is_read_as_its_bytes_are(announced: int, sent: int) -> No
         return [bytes(body) for piece in pieces for body in reader.feed(piece)]
 
     assert outcome(bodies, [data]) == outcome(bodies, [bytes([byte]) for byte in data])
-
-
-@pytest.mark.parametrize("digests", [[1, 1], [*range(100)], [*range(100), *[7] * 40]], ids=len)
-def test_packing_loses_no_digest(digests: list[int]) -> None:
-    assert set(digests_in(pack_digests(array("I", digests)))) == set(digests)
 
 
 def test_a_simple_message_is_checked_as_any_message_is(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -46,8 +46,6 @@ ORDINARY: list[tuple[Any, ...]] = [
     once("incr", 0, b"key", 1, 0, None, 4),
     ("at", "safe", 0, None, ("get", 0, b"key")),
     ("at", "session", INT64_MAX, 0, ("get_many", 2, (b"a", b"b"))),
-    ("changes", 2, b"identity", INT64_MAX, ((b"a", True), (b"b", False)), (3, 2**40, (b"a", b"c"))),
-    ("at", "safe", 0, None, ("changes", 0, b"", 0, (), (0, 0, ()))),
 ]
 
 ODD: list[Any] = [

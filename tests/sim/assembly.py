@@ -21,6 +21,7 @@ from django_keyspace.store import StoreOptions, clock, pieces, writable
 from django_keyspace.store.retention import large_deletions, leftovers
 from django_keyspace.store.writes import deduplication
 from tests.sim.clients import use_time_of
+from tests.sim.leases import with_long_leases
 from tests.sim.profiles import Plan
 from tests.sim.world import Violated, World
 
@@ -84,6 +85,7 @@ def patched(world: World, plan: Plan) -> Iterator[None]:
         patch.object(leftovers, "STEP_BYTES", 1 if plan.profile.defers_freeing else leftovers.STEP_BYTES),
         patch.object(large_deletions, "LARGE_BYTES", 1 if plan.profile.defers_freeing else large_deletions.LARGE_BYTES),
         patch.object(bulk_writes, "BULK_BYTES", plan.bulk_bytes),
+        with_long_leases(plan),
     ):
         yield
 
@@ -127,6 +129,11 @@ class SimLinks:
         self._cluster = cluster
         self._host = node.host
         self._id = node.id
+
+    @property
+    def members_with_leases(self) -> set[str]:
+        nodes = self._cluster.nodes
+        return {member for member, host in self._cluster.hosts_by_id.items() if nodes[host].has_leases}
 
     def connected_ms(self, member: str) -> int:
         host = self._cluster.host_of(member)
@@ -177,3 +184,5 @@ def assemble(cluster: SimCluster, node: SimNode) -> None:
         give_up=node.gives_up,
     )
     node.runtime = RaftDriver(node.id, CLUSTER, parts)
+    if not node.has_leases:
+        node.runtime.grantor.begin_epoch = lambda: None  # such a release takes over without waiting

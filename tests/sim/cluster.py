@@ -21,6 +21,7 @@ from tests.sim.clients import Call, SimClient
 from tests.sim.door import serve
 from tests.sim.faults import BACKLOG_US_MAX, Spirit
 from tests.sim.history import History
+from tests.sim.leases import LeaseWatch
 from tests.sim.network import Network
 from tests.sim.node import SimNode
 from tests.sim.operator import Operator
@@ -81,6 +82,7 @@ class SimCluster:
         self.suspects: dict[str, str] = {}
         self.clients: list[SimClient] = []
         self.watch = self.make_watch()
+        self.lease_watch = LeaseWatch(self)
         self.network = Network(self.world, self.deliver)
         self.places = Places(self) if set(self.plan.profile.faults) & set(PLACES) else None
 
@@ -118,7 +120,7 @@ class SimCluster:
             self.world.at(self.random.randrange(300_000), None, self._start, node, node.id)
         self.operator = self.make_operator()
         for number in range(1, self.plan.clients + 1):
-            threads = self.random.choice((1, 1, 2))
+            threads = self.random.choice((2, 3) if self.plan.lease_ms else (1, 1, 2))
             self.clients.append(SimClient(self, f"c{number}", threads, self.plan.think_ms))
         self.spirit = self.make_spirit()
         if self.plan.profile.aims:
@@ -137,6 +139,8 @@ class SimCluster:
         membership = make_membership(node.id for node in self.nodes.values())
         for node in self.nodes.values():
             node.bootstrap = consensus.bootstrap_snapshot(membership)
+        for node in list(self.nodes.values())[: self.plan.old_members]:
+            node.has_leases = False
 
     def make_watch(self) -> Watch:
         """Create the invariant checker."""
@@ -262,6 +266,8 @@ class SimCluster:
 
     def open_node(self, node: SimNode) -> None:
         """Make the process of a node: see ``assembly.py``."""
+        if not node.has_leases and node.lives > 1:
+            node.has_leases = self.random.random() < 0.7  # a restart may be an upgrade
         assemble(self, node)
         if self.suspects.get(node.id, "").startswith("journal"):
             del self.suspects[node.id]  # the journal was read at the start, all of it

@@ -7,11 +7,13 @@ their writes and result as one atomic block.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.operations import Limits, check_call
 from django_keyspace.store.records.record import ValueType, payload_of
+from tests.sim.leases import with_grant
 from tests.sim.world import Violated
 
 if TYPE_CHECKING:
@@ -27,27 +29,35 @@ def serve(node: SimNode, writer: int, request: Any, reply: Reply) -> None:
     Arguments:
         node: which one was asked.
         writer: the number of the client.
-        request: (level, call, min_index, max_staleness_ms).
+        request: (level, call, min_index, max_staleness_ms, the question about read leases or None).
         reply: takes (result, index, age in ms), or an error. A provisional answer also has its claim.
     """
-    level, call, min_index, max_staleness_ms = request
+    level, call, min_index, max_staleness_ms, question = request
+    if not node.has_leases:
+        question = None
     try:
         check_call(call, LIMITS)
+        if question and question[-1]:
+            _, used_keys, _ = question[-1]
+            node.runtime.grantor.note_uses(0, used_keys)
         if level == "write":
-            node.writes.propose(call, _size(call), lambda results: _answer(node, results[0], reply), writer)
+            node.writes.propose(call, _size(call), partial(_answer, node, question, reply), writer)
         elif level == "script":
             _Script(node, call, reply)
+        elif level == "exclusive":
+            _ExclusiveWrite(node, call, reply)
         elif level == "term":
             reply(node.runtime.reads.term_report())
         elif level == "provisional" and (found := node.runtime.reads.provisional(call)):
             (result, index, age_ms, _), claim = found
             node.check_has_data()
             node.cluster.watch.saw_provisional(node, call, result)
-            reply((result, index, age_ms, claim))
+            reply(with_grant((result, index, age_ms, claim), _grant_after_read(node, question, call, result), node))
         else:
             level = "safe" if level == "provisional" else level
             node.check_has_data()
-            node.runtime.read(level, lambda view: _read(view, call, reply), min_index, max_staleness_ms)
+            on_ready = partial(_read, node, question if level == "safe" else None, call, reply)
+            node.runtime.read(level, on_ready, min_index, max_staleness_ms)
     except KeyspaceError as error:
         reply(error)
 
@@ -56,11 +66,16 @@ def _size(call: Any) -> int:
     return 100 + len(repr(call))
 
 
-def _answer(node: SimNode, result: Any, reply: Reply) -> None:
-    reply(result if isinstance(result, KeyspaceError) else (result, node.runtime.applied_index, 0))
+def _answer(node: SimNode, question: Any, reply: Reply, results: list[Any]) -> None:
+    (result,) = results
+    if isinstance(result, KeyspaceError):
+        reply(result)
+        return
+    grant = node.runtime.grantor.after_write(question) if question else None
+    reply(with_grant((result, node.runtime.applied_index, 0), grant, node))
 
 
-def _read(view: Any, call: Any, reply: Reply) -> None:
+def _read(node: SimNode, question: Any, call: Any, reply: Reply, view: Any) -> None:
     if isinstance(view, KeyspaceError):
         reply(view)
         return
@@ -69,7 +84,35 @@ def _read(view: Any, call: Any, reply: Reply) -> None:
     except KeyspaceError as error:
         reply(error)
     else:
-        reply((result, view.index, view.age_ms))
+        reply(with_grant((result, view.index, view.age_ms), _grant_after_read(node, question, call, result), node))
+
+
+def _grant_after_read(node: SimNode, question: Any, call: Any, result: Any) -> Any:
+    runtime = node.runtime
+    return runtime.grantor.after_read(question, call, result) if question and runtime.reads.confirms_leader else None
+
+
+class _ExclusiveWrite:
+    """A write that blocks all others, as a script's does."""
+
+    def __init__(self, node: SimNode, call: Any, reply: Reply) -> None:
+        self.node = node
+        self.runtime = node.runtime
+        self.call = call
+        self.reply = reply
+        self.turn = self.runtime.hold(lambda error: node.scheduler.call_soon(self.granted, error))
+
+    def granted(self, error: KeyspaceError | None) -> None:
+        try:
+            if error is not None:
+                raise error
+            self.runtime.propose_held([self.call], _size(self.call), self.done, self.turn)
+        except KeyspaceError as refused:
+            self.done([refused])
+
+    def done(self, results: list[Any]) -> None:
+        self.runtime.release_hold(self.turn)
+        _answer(self.node, None, self.reply, results)
 
 
 class _Script:

@@ -9,7 +9,7 @@ from collections import Counter
 
 import pytest
 
-from tests.sim import network
+from tests.sim import leases, network
 from tests.sim.complaints import complain
 from tests.sim.profiles import PROFILES
 from tests.sim.run import KINDS, Outcome, Totals, run_many, run_seed
@@ -52,6 +52,16 @@ def test_nodes_with_a_backlog_do_not_keep_the_leadership(log: str) -> None:
 @pytest.mark.parametrize("log", ["bundled", "etcd"])
 def test_the_rows_that_deletions_leave_are_freed_alike_everywhere(log: str) -> None:
     assert run_many(range(4), profile="deletions", log=log, tell=complain).counts["free_leftovers"] > 20
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("log", ["bundled", "etcd"])
+def test_no_client_can_read_an_outdated_copy(log: str) -> None:
+    counts = run_many(range(12), profile="read leases", log=log, tell=complain).counts
+    assert [kind for kind in leases.KINDS if not counts[kind]] == []
+    assert counts["lease:read"] > 1_000
+    assert counts["undecided"] == 0
 
 
 @pytest.mark.slow

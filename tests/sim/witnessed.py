@@ -24,7 +24,10 @@ def probe(client: SimClient, host: str) -> None:
 class WitnessedRead:
     """Sends the read and the questions. ``answered`` gets an answer that is confirmed, or an error."""
 
-    def __init__(self, client: SimClient, host: str, call: Any, answered: Callable[[Any], None]) -> None:
+    def __init__(
+        self, client: SimClient, host: str, call: Any, answered: Callable[[Any], None], question: Any = None
+    ) -> None:
+        self.question = question
         self.client, self.host, self.call, self.answered = client, host, call, answered
         self.reports: list[Any] = []
         self.pending: Any = None
@@ -35,7 +38,8 @@ class WitnessedRead:
         self.ask(host, "provisional", call, self.on_answer)
 
     def ask(self, host: str, level: str, call: Any, answered: Callable[[Any], None]) -> None:
-        self.client.cluster.ask(self.client.name, host, (level, call, 0, None), answered)
+        question = None if level == "term" else self.question
+        self.client.cluster.ask(self.client.name, host, (level, call, 0, None, question), answered)
 
     def on_report(self, report: Any) -> None:
         self.reports.append(None if isinstance(report, Exception) else report)

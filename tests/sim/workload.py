@@ -2,7 +2,8 @@
 
 Keys by their first letter: ``k`` and ``p`` anything, ``c`` counters (only ever added to), ``a`` an account of appended
 numbers (only ever appended to), ``t`` values with timeouts, ``e`` what may be evicted, ``n`` large values that may not,
-``q`` a list whose items fill several pages. Every value is written once.
+``q`` a list whose items fill several pages, ``h`` popular cached values, ``g`` the same with timeouts. Every value is
+written once.
 """
 
 from __future__ import annotations
@@ -23,6 +24,8 @@ ACCOUNT = b"a0"
 TIMED = (b"t0", b"t1", b"t2")
 EVICTABLE = tuple(b"e%02d" % number for number in range(80))
 BULKY = tuple(b"n%02d" % number for number in range(14))
+POPULAR = (b"h0", b"h1", b"h2", b"hp0", b"hp1")
+FADING = (b"g0", b"g1")
 QUEUE = b"q0"
 PREFIX = b"p"
 LEVELS = ("safe", "safe", "lease", "session", "dirty")
@@ -33,7 +36,8 @@ class Wish:
     """A client's next request.
 
     Attributes:
-        level: ``write``, ``script`` (a write that is done as a script does it), or that of a read.
+        level: ``write``, ``script`` (an increment that is done as a script does it), ``exclusive`` (a write under the
+            log's hold), or that of a read.
         call: the operation.
     """
 
@@ -58,6 +62,8 @@ class Workload:
             (0.7, self._atomic), (2, self._timed), (10, self._get), (2, self._get_many), (2, self._get_timed),
             (0.4, self._refused), (0.3, self._kept_large), (1, self._get_counter), (3, self._change_queue), (1, self._get_queue),
         ]  # fmt: skip
+        if plan.lease_ms:
+            makers = [(1, self._set), (1, self._incr), (40, self._get_popular), (4, self._change_popular)]
         if plan.timed:
             makers += [(15, self._timed), (40, self._get_timed)]
         if plan.tight:
@@ -196,6 +202,35 @@ class Workload:
 
     def _get_many(self) -> Wish:
         return Wish(self._random.choice(LEVELS), ("get_many", 0, tuple(self._random.sample(PLAIN, 2))))
+
+    def _get_popular(self) -> Wish:
+        if self._random.random() < 0.2:
+            return Wish("safe", ("get_many", 0, tuple(self._random.sample(POPULAR, 2))))
+        return Wish("safe", ("get", 0, self._random.choice(POPULAR + FADING)))
+
+    def _change_popular(self) -> Wish:
+        key, other_key = self._random.sample(POPULAR, 2)
+        set_one = ("set", 0, key, self._cached_value(), None, "always")
+        set_other = ("set", 0, other_key, self._cached_value(), None, "always")
+        timeout_ms = self._random.choice((700, 3_000, 6_000))
+        set_fading = ("set", 0, self._random.choice(FADING), self._cached_value(), timeout_ms, "always")
+        rarer_calls = [
+            ("delete", 0, key),
+            ("rename", 0, key, other_key),
+            ("prune", 0, b"hp"),
+            ("atomic", (), (set_one, set_other)),
+            ("batch", (set_one, set_other)),
+        ]
+        chance = self._random.random()
+        if chance < 0.1:
+            return Wish("exclusive", set_one)
+        if chance < 0.35:
+            return Wish("write", self._random.choice(rarer_calls))
+        return Wish("write", set_fading if chance < 0.55 else set_one)
+
+    def _cached_value(self) -> tuple[int, int, bytes]:
+        value_type, _, payload = self.value(self._random.choice((0, 0, 9_000)))
+        return value_type, int(Flag.EVICTABLE), payload
 
     def _get_timed(self) -> Wish:
         return Wish("safe", ("get", 0, self._random.choice(TIMED)))

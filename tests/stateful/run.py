@@ -99,7 +99,7 @@ class Run:
             "on_error": choice(["raise", "miss", "miss"]),
             "timeout_ms": 60_000,
             **choice([{}, {} if self.backend is DjangoRedisCache else {"MAX_ENTRIES": MAX_ENTRIES}]),
-            **choice([{}, {"consistency": "request", "max_staleness_ms": 600_000}]),
+            **choice([{}, {"read_cache_bytes": 0}]),
             **({} if node else {"max_bytes": MAX_BYTES, "durability": "none"}),
         }
         self.history = [f"{self.backend.__name__} {self.params} {self.options}"]
@@ -319,7 +319,6 @@ class Run:
             call_cache, [self.backend, self.location, self.params | {"OPTIONS": self.options}, call]
         )
         call.on(self.model)
-        running_requests._start()
 
     def move_version(self) -> None:
         key, version = self.random.choice(KEYS), self.params["VERSION"]

@@ -162,7 +162,6 @@ def test_an_operation_does_the_same_in_every_database(make: Make, has_expiry_by_
         (("get_many", 1, []), 0, 0),
         (("get_many", 1, [b"k"]), 1, 0),
         (("get_many", 1, [b"k", b"missing", b"expired", b"outdated", b"tagged"]), 2, 3),
-        (("changes", 1, b"", 0, [], (3, 2, [b"k"])), 3, 2),
         (("incr", 1, b"k", 1, None, None, 0), 0, 0),
     ],
     ids=str,

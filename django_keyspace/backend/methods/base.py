@@ -22,7 +22,6 @@ class CacheMethods(KeyMethods, Steppable):
 
     _alias_state: AliasState
     _database: int
-    _is_per_request: bool
     _encode: Callable[[Any], Value]
     _decode: Callable[..., Any]
     _set_last_status: Callable[[Status], object]

@@ -1,1 +1,1 @@
-"""Follows Django's requests, and provides the consistency level ``request``."""
+"""Follows Django's requests."""

@@ -63,7 +63,7 @@ class OutputBudget:
                 "theirs. Nothing was changed. Try again in a few seconds."
             )
 
-    def encode_large_reply(self, request_id: int, status: str, result: Any) -> list[bytes]:
+    def encode_large_reply(self, request_id: int, status: str, result: Any, *more_fields: Any) -> list[bytes]:
         """Encode a reply with a large value in parts, so that the value is not copied.
 
         Arguments:
@@ -76,7 +76,7 @@ class OutputBudget:
         value = result[0] if type(result) is tuple and result else result
         if type(value) is not bytes or len(value) < LONG_BYTES:
             return []
-        parts = packed_parts((request_id, status, result))
+        parts = packed_parts((request_id, status, result, *more_fields))
         size_bytes = sum(map(len, parts))
         self.require_room(size_bytes)
         return [size_bytes.to_bytes(HEADER_BYTES, "big"), *parts]

@@ -115,14 +115,19 @@ def test_every_option_is_tried() -> None:
 NOT_DEFAULT = {
     "durability": "commit", "max_bytes": 2**22, "map_bytes": 2**33, "databases": 3, "database": 2, "value_bytes_max": 5000,
     "timeout_ms": 7, "serializer": "json", "signed": False, "compressor": "zlib", "compress_min_bytes": 7, "compress_level": 7,
-    "read_cache_bytes": 7, "evictable": False, "on_error": "miss", "consistency": "dirty", "request_check": "lease",
+    "read_cache_bytes": 7, "evictable": False, "on_error": "miss", "consistency": "dirty",
     "max_staleness_ms": 7, "leader_timeout_ms": 7, "replica": "auto", "secret": "long enough for a secret",
     "tls": {"verify_hostname": False}, "model_prefix": "shop", "scan_warning_keys": 7, "reverse_key_function": str,
     "MAX_ENTRIES": 7, "CULL_FREQUENCY": 7,
 }  # fmt: skip
 
 
-@pytest.mark.parametrize("name", OPTIONS)
+def test_request_is_another_name_of_safe() -> None:
+    options = {"consistency": "request", "request_check": "lease", "max_staleness_ms": 50}
+    assert conf.read_config("keyspace://h:1", options) == conf.read_config("keyspace://h:1", {})
+
+
+@pytest.mark.parametrize("name", [name for name in OPTIONS if name != "request_check"])
 def test_no_option_is_ignored(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(conf, "require_local_reads", lambda: None)  # Windows has none
     location = "keyspaces://h:1" if name in ("replica", "secret", "tls") else "/x"

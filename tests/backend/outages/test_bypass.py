@@ -28,7 +28,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.node]
 posix = pytest.mark.skipif(sys.platform == "win32", reason="needs clusters, fork or SIGSTOP")
 
 
-@pytest.mark.parametrize("consistency", ["safe", "request", "session", "dirty"])
+@pytest.mark.parametrize("consistency", ["safe", "session", "dirty"])
 @pytest.mark.parametrize("is_async", [False, True])
 def test_a_process_waits_once(
     node: RunningNode, network: Network, consistency: str, is_async: bool, caplog: pytest.LogCaptureFixture

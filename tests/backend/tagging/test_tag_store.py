@@ -13,9 +13,8 @@ from django_keyspace.backend.tagging import tag_store
 from django_keyspace.backend.writes import planner
 from django_keyspace.client import old_nodes
 from django_keyspace.exceptions import NotSupported, UnknownOperation, ValueTooLarge
-from django_keyspace.operations import Call
 from django_keyspace.store.records.tag_records import tag_key
-from tests.support.aliases import DATABASE, KEY_PREFIX, alias_params, full_key
+from tests.support.aliases import DATABASE, KEY_PREFIX, alias_params
 
 
 def spy(cache: KeyspaceCache, refusal: type[Exception] | None = None) -> list[str]:
@@ -104,13 +103,11 @@ def test_tags_count_towards_the_largest_value(location: str) -> None:
     assert cache.get("k") is None
 
 
-@pytest.mark.parametrize("location", [pytest.param("node", marks=pytest.mark.node)], indirect=True)
-def test_only_new_tag_records_are_reported_as_changes(cache: KeyspaceCache) -> None:
-    def changes(identity: bytes, position: int) -> Call:
-        return tuple(cache._send_operation("changes", DATABASE, identity, position, [], (0, 0, [])))
+def test_a_write_leaves_existing_tag_records_unchanged(cache: KeyspaceCache) -> None:
+    def tag_record() -> bytes:
+        return cache._send_operation("get", DATABASE, tag_key(KEY_PREFIX, "known"))
 
-    changes(b"", 0)
     cache.set("k", 1, tags="known")
-    identity, position, *_ = changes(b"", 0)
+    before = tag_record()
     cache.set("k", 2, tags=["known", "new"])
-    assert set(changes(identity, position)[3]) == {full_key("k").encode(), tag_key(KEY_PREFIX, "new")}
+    assert tag_record() == before is not None

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 
 from tests.sim.history import History, now_us
 
-LEVELS = ("safe", "request", "lease", "session", "dirty")
+LEVELS = ("safe", "lease", "session", "dirty")
 EPOCH_US = 1_500_000
 """How long the workers keep the same keys. The checker's search slows down with more calls per key."""
 PAUSE_S = 0.02
@@ -64,6 +64,7 @@ class Wish(NamedTuple):
     level: str | None
     name: str
     arguments: tuple[Any, ...]
+    times: int = 1
 
 
 class Workload:
@@ -71,6 +72,7 @@ class Workload:
 
     Keys: ``k`` and ``p`` anything, ``c`` counters, which are only counted up, ``a`` only appended to; these change with time.
     ``once`` keys are written once by one worker, ``total`` is counted by all through the whole run.
+    ``h`` keys are read far more often than they are written, so that clients keep copies of them.
     """
 
     def __init__(self, worker: str, seed: int, began_us: int) -> None:
@@ -81,7 +83,7 @@ class Workload:
         self._makers: dict[Callable[[], Wish], float] = {
             self._once: 4, self._set: 4, self._add: 2, self._count: 3, self._total: 3, self._append: 2, self._cas: 2,
             self._delete: 1, self._remove: 1, self._rename: 1, self._set_many: 1, self._batch: 0.7, self._prune: 0.3,
-            self._get: 8, self._get_counter: 2, self._get_many: 2,
+            self._get: 8, self._get_counter: 2, self._get_many: 2, self._get_popular: 10, self._set_popular: 0.5,
         }  # fmt: skip
 
     def next(self) -> Wish:
@@ -114,7 +116,7 @@ class Workload:
         return Wish("safe", "set", (self._key(), self._value(), None))
 
     def _add(self) -> Wish:
-        return Wish(self._random.choice(("safe", "request")), "add", (self._key(), self._value(), None))
+        return Wish("safe", "add", (self._key(), self._value(), None))
 
     def _count(self) -> Wish:
         delta = self._random.choice((1, 10, 100, -1))
@@ -160,20 +162,29 @@ class Workload:
     def _get_many(self) -> Wish:
         return Wish(self._level(), "get_many", ([self._key(), self._key()],))
 
+    def _popular_key(self) -> str:
+        return self._key(self._random.choice(("h0", "h1")))
+
+    def _get_popular(self) -> Wish:
+        return Wish("safe", "get", (self._popular_key(),), times=3)
+
+    def _set_popular(self) -> Wish:
+        return Wish("safe", "set", (self._popular_key(), self._value(), None))
+
 
 def configure(orders: Orders) -> Any:
     """Set Django up, with one cache per level, and return the engine that they share."""
     from django.conf import settings
 
     import django_keyspace.client.remote as transport
-    from django_keyspace.backend.per_request import request_reads
+    from django_keyspace.client import leased_engine
     from django_keyspace.protocol.security import make_security
 
-    from .recorder import RecordingEngine, RecordingRequestEngine
+    from .recorder import RecordingEngine, RecordingLeasedEngine
 
     # From now on, every engine for a location records its calls.
     transport.RemoteEngine = RecordingEngine  # type: ignore[misc]
-    request_reads.RequestEngine = RecordingRequestEngine  # type: ignore[misc]
+    leased_engine.LeasedEngine = RecordingLeasedEngine  # type: ignore[misc]
     backend = {
         "BACKEND": "django_keyspace.backend.KeyspaceCache",
         "LOCATION": orders.location,
@@ -215,12 +226,13 @@ def work(worker: str, seed: int, engine: Any, orders: Orders, stop: threading.Ev
     history, workload = History(), Workload(worker, seed, orders.began_us)
     current.set((worker, history))
     while not stop.is_set():
-        level, name, arguments = workload.next()
+        level, name, arguments, times = workload.next()
         try:
             if level is None:
                 engine.execute(name, *arguments)
             else:
-                getattr(caches[alias(level)], name)(*arguments)
+                for _ in range(times):
+                    getattr(caches[alias(level)], name)(*arguments)
         except KeyspaceError:
             pass  # the history has it
         stop.wait(workload.pause_s(orders.pause_s))
@@ -238,12 +250,13 @@ async def work_async(worker: str, seed: int, engine: Any, orders: Orders, stop: 
     history, workload = History(), Workload(worker, seed, orders.began_us)
     current.set((worker, history))
     while not stop.is_set():
-        level, name, arguments = workload.next()
+        level, name, arguments, times = workload.next()
         try:
             if level is None:
                 await engine.aexecute(name, *arguments)
             else:
-                await getattr(caches[alias(level)], f"a{name}")(*arguments)
+                for _ in range(times):
+                    await getattr(caches[alias(level)], f"a{name}")(*arguments)
         except KeyspaceError:
             pass
         await asyncio.sleep(workload.pause_s(orders.pause_s))
@@ -251,6 +264,8 @@ async def work_async(worker: str, seed: int, engine: Any, orders: Orders, stop: 
 
 
 def main() -> int:
+    from .recorder import RecordingLeasedEngine
+
     orders = Orders(**json.loads(sys.argv[1]))
     engine, stop = configure(orders), threading.Event()
     seeds = random.Random(orders.seed)
@@ -283,7 +298,8 @@ def main() -> int:
     if failures:
         raise failures[0]
     Path(orders.file).write_text("".join(history.dump() for history in histories), encoding="ascii")
-    print("done", engine._blocking.witnesses.confirmed + engine._loops.witnesses.confirmed, sep="\n", flush=True)
+    witnessed = engine._blocking.witnesses.confirmed + engine._loops.witnesses.confirmed
+    print("done", witnessed, RecordingLeasedEngine.reads_from_memory, sep="\n", flush=True)
     return 0
 
 

@@ -7,8 +7,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any
 
-from django_keyspace.backend.per_request import running_requests
-from django_keyspace.backend.per_request.request_reads import RequestEngine
+from django_keyspace.client.leased_engine import LeasedEngine
 from django_keyspace.client.remote import RemoteEngine
 from tests.sim.history import History, now_us
 
@@ -41,35 +40,44 @@ class RecordingEngine(RemoteEngine):
         return answer
 
 
-class RecordingRequestEngine(RequestEngine):
-    """Makes each call in a request of its own. A read must then be linearizable, even if its records come from memory."""
+class RecordingLeasedEngine(LeasedEngine):
+    """Notes reads as their caller sees them. They must be linearizable, even if they come from memory.
+
+    Attributes:
+        reads_from_memory: of all engines together.
+    """
+
+    reads_from_memory = 0
 
     def execute(self, name: str, *arguments: Any) -> Any:
-        """See :meth:`RequestEngine.execute`."""
-        with _request(name, arguments) as answers:
+        """See :meth:`LeasedEngine.execute`."""
+        with _as_one_call(name, arguments) as answers:
             answers.append(super().execute(name, *arguments))
         return answers.pop()
 
     async def aexecute(self, name: str, *arguments: Any) -> Any:
-        """See :meth:`RequestEngine.aexecute`."""
-        with _request(name, arguments) as answers:
+        """See :meth:`LeasedEngine.aexecute`."""
+        with _as_one_call(name, arguments) as answers:
             answers.append(await super().aexecute(name, *arguments))
         return answers.pop()
 
+    def _from_memory(self, name: str, key_or_keys: Any) -> Any:
+        result = super()._from_memory(name, key_or_keys)
+        RecordingLeasedEngine.reads_from_memory += result is not None
+        return result
+
 
 @contextmanager
-def _request(name: str, arguments: tuple[Any, ...]) -> Iterator[list[Any]]:
+def _as_one_call(name: str, arguments: tuple[Any, ...]) -> Iterator[list[Any]]:
     """Note a call in place of those that carry it out. The block adds the answer to the list."""
     note, answers = _Note(name, arguments), list[Any]()
     token = current.set(("discarded", History()))
-    running_requests._start()
     try:
         yield answers
     except BaseException as error:
         note.failed(error)
         raise
     finally:
-        running_requests._finish()
         current.reset(token)
     note.answered(*answers)
 

@@ -43,6 +43,7 @@ class Result:
         errors: codes of what patient clients were told instead of an answer.
         longest_gap_ms: the longest time in which no write was acknowledged.
         safe_reads, witnessed: how many safe reads were answered, and how many of them their client confirmed.
+        from_memory: how many of them came from their client's memory.
         checked: what the checker has looked at.
     """
 
@@ -53,6 +54,7 @@ class Result:
     longest_gap_ms: int = 0
     safe_reads: int = 0
     witnessed: int = 0
+    from_memory: int = 0
     checked: Report = field(default_factory=Report)
 
     def lines(self) -> list[str]:
@@ -61,7 +63,7 @@ class Result:
             f"faults: {', '.join(f'{name} {count}' for name, count in sorted(self.faults.items()))}",
             f"patient clients: {dict(self.patient)}, errors {dict(self.errors)}; impatient: {dict(self.impatient)}",
             f"longest time without an acknowledged write: {self.longest_gap_ms:,} ms",
-            f"safe reads: {self.safe_reads:,}, of which {self.witnessed:,} took one round trip",
+            f"safe reads: {self.safe_reads:,}, of which {self.witnessed:,} took one round trip, and {self.from_memory:,} none",
             f"checked: {self.checked.events:,} calls in {self.checked.parts:,} groups, the largest of {self.checked.largest:,}: "
             f"{self.checked.verdict}",
         ]
@@ -153,6 +155,7 @@ def _clients(place: Place, random: Random, folder: Path, pause_s: float, result:
         for process in processes:
             _expect(process, b"done")
             result.witnessed += int(process.stdout.readline())
+            result.from_memory += int(process.stdout.readline())
             if process.wait(CLIENT_END_S) != 0:
                 raise Broken(f"A client process has failed with exit code {process.returncode}.")
     finally:

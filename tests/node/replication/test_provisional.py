@@ -18,7 +18,6 @@ KEYED_READS = [
     ("exists", 0, b"k"),
     ("ttl", 0, b"k"),
     ("length", 0, b"k"),
-    ("changes", 0, b"", 0, ((b"k", False),), (0, 0, ())),
     ("batch", (("get", 0, b"other"), GET)),
     ("batch", (collection_call(0, "hget", (b"k", b"field")),)),
 ]

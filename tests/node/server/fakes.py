@@ -21,7 +21,8 @@ from django_keyspace.protocol.addresses import parse_location
 class FakeLog:
     """A log that answers when the test says so."""
 
-    gives_claims = False
+    gives_claims = confirms_leader = False
+    grantor = None
 
     def __init__(self, store: Any) -> None:
         self.store, self.reads = store, self

@@ -86,7 +86,7 @@ class EtcdNode(SimNode):
             give_up=self.gives_up,
         )
         self.client = self.cluster.etcd.connect(self.scheduler)
-        facts = NodeFacts(self.id, self.address, ENTRY_VERSION)
+        facts = NodeFacts(self.id, self.address, ENTRY_VERSION, has_leases=True)
         shared = WatchedFolder(self, self.cluster.shared) if self.cluster.shared is not None else None
         self.runtime = EtcdDriver(facts, CLUSTER, parts, self.client, self.cluster.keys, self.ask_other, shared)
 

@@ -20,6 +20,16 @@ MIXES = (
     (3.0, Profile("etcd", faults={**ETCD, **REFUSALS, "pause_leader": 1.0}, fault_every_ms=500)),
     (1.0, Profile("nodes", faults={**NODES, "kill": 1.0, "compact": 1.0}, fault_every_ms=600)),
     (2.0, Profile("restore", faults=RESTORES, fault_every_ms=400)),
+    (
+        2.0,
+        Profile(
+            "read leases",
+            faults={**CLOCK, **ETCD, "cut_off_leader": 4.0, "pause_leader": 3.0, "kill_leader": 2.0, "transfer": 3.0},
+            fault_every_ms=1_500,
+            lose_requests=0.01,
+            has_read_leases=True,
+        ),
+    ),
     (0.5, BUSY),
     (1.5, SLOW_APPLIERS),
     (0.5, SLOW_PASSES),

@@ -168,6 +168,11 @@ class LogReads(ABC):
         """See :attr:`Reads.gives_claims`."""
         return False
 
+    @property
+    def confirms_leader(self) -> bool:
+        """See :attr:`Reads.confirms_leader`."""
+        return True
+
     def provisional(self, read: Call) -> tuple[tuple[Any, int, int, str], Claim] | None:
         """See :meth:`Reads.provisional`."""
         return None
