@@ -26,7 +26,7 @@ from benchmarks import data, peers
 from benchmarks.django_setup import configure
 from benchmarks.servers import Workspace, used_ns
 
-BACKENDS = ",".join(name for name in peers.TITLES if not name.endswith("request"))
+BACKENDS = ",".join(peers.TITLES)
 HOT = 10
 COLD = 1_000
 """Pages that are read in a cycle: almost four times what the read cache holds by default."""

@@ -40,7 +40,7 @@ from benchmarks.django_setup import configure
 from benchmarks.servers import Workspace, used_ns
 from benchmarks.workers import forked_workers
 
-BACKENDS = "redis,redis-synced,cluster-request"
+BACKENDS = "redis,redis-synced,cluster"
 AT_ONCE = 8
 SETTINGS = [f"setting:{number}" for number in range(11)]
 PRODUCTS = [f"product:{number}" for number in range(20)]
@@ -147,7 +147,7 @@ def measure(names: list[str], options: argparse.Namespace) -> dict[str, Figures]
     subjects = {peers.TITLES[name]: (name, {}) for name in names}
     if options.beside:
         source = {"BENCHMARKED_SOURCE": str(options.beside.resolve())}
-        ours = [name for name in names if name.startswith(("node", "request", "cluster"))]
+        ours = [name for name in names if name.startswith(("node", "cluster"))]
         subjects |= {f"{peers.TITLES[name]}, {options.beside.name}": (name, source) for name in ours}
     turns: dict[str, list[Figures]] = {title: [] for title in subjects}
     with ExitStack() as stack:

@@ -23,7 +23,7 @@ from benchmarks.django_setup import configure
 from benchmarks.figures import percentile
 from benchmarks.servers import Workspace
 
-BACKENDS = "redis,redis-synced,memcached,node,request,cluster,cluster-request,cluster-lease-request"
+BACKENDS = "redis,redis-tracking,redis-synced,memcached,node,cluster"
 IDLE_PROBES = 30
 
 

@@ -25,20 +25,21 @@ from django_keyspace.testing.cluster import RunningCluster
 KEYSPACE = "django_keyspace.backend.KeyspaceCache"
 DJANGO_REDIS = "django_redis.cache.RedisCache"
 FULL_BYTES = 32_000_000
-WAITAOF_SINCE = (7, 2)
+REDIS_FEATURES = {"redis-synced": ("WAITAOF", (7, 2)), "redis-tracking": ("client-side caching", (7, 4))}
+"""What a backend needs of Redis, and the first version that has it."""
+KEEP_COPIES = ("node", "cluster", "redis-tracking")
+"""The backends whose workers keep popular values in memory, and so take long to warm up."""
 TITLES = {
     "folder": "Folder",
     "full": "Full folder",
     "node": "Node",
-    "request": "Node, `request`",
     "local": "Node, local reads",
     "cluster": "Three nodes",
-    "cluster-request": "Three nodes, `request`",
-    "cluster-lease-request": "Three nodes, `request` by lease",
     "cluster-local": "Three nodes, local reads",
     "memcached": "memcached",
     "redis": "django-redis",
     "redis-synced": "django-redis, three synced servers",
+    "redis-tracking": "django-redis, client-side caching",
     "vcache": "django-vcache",
     "diskcache": "diskcache",
     "locmem": "LocMemCache",
@@ -47,6 +48,7 @@ _NEEDS = {
     "memcached": ("pylibmc", "memcached"),
     "redis": ("django_redis", "redis-server"),
     "redis-synced": ("django_redis", "redis-server"),
+    "redis-tracking": ("django_redis", "redis-server"),
     "vcache": ("django_vcache", "redis-server"),
     "diskcache": ("diskcache", sys.executable),
 }
@@ -67,20 +69,22 @@ def missing(name: str) -> str | None:
         return f"the program {program} is not installed"
     if importlib.util.find_spec(package) is None:
         return f"the package {package} is not installed"
-    if name == "redis-synced":
-        return _why_no_waitaof()
+    if name in REDIS_FEATURES:
+        return _why_redis_lacks(*REDIS_FEATURES[name])
     return None
 
 
-def _why_no_waitaof() -> str | None:
-    """Return why the ``redis-server`` on the path lacks ``WAITAOF``, or None if it has the command."""
+def _why_redis_lacks(feature: str, since: tuple[int, int]) -> str | None:
+    """Return why the ``redis-server`` on the path lacks a feature, or None if it has it."""
     banner = subprocess.run(["redis-server", "--version"], capture_output=True, text=True).stdout
     version = re.search(r"v=(\d+)\.(\d+)", banner)
     if version is None:
         return "redis-server --version names no version"
     major, minor = map(int, version.groups())
-    if (major, minor) < WAITAOF_SINCE:
-        return f"redis-server {major}.{minor} has no WAITAOF. Put version 7.2 or later first in PATH."
+    if (major, minor) < since:
+        return (
+            f"redis-server {major}.{minor} has no {feature}. Put version {since[0]}.{since[1]} or later first in PATH."
+        )
     return None
 
 
@@ -129,8 +133,6 @@ def start_nodes(
     flags: Sequence[str] = (),
 ) -> Peer:
     """Start a backend's nodes, which import the package from ``root``. They run until the stack closes."""
-    if "lease" in name:
-        flags = [*flags, "--lease-drift-max=0.1"]
     nodes = _Nodes(workspace.folder(name), hosts if name.startswith("cluster") else hosts[:1], list(flags))
     stack.callback(nodes.close)
     for node in nodes.nodes.values():
@@ -139,9 +141,7 @@ def start_nodes(
     location, options = nodes.location, dict(nodes.options)
     if name.startswith("cluster"):
         nodes.leader()
-    if name.endswith("request"):
-        options |= {"consistency": "request"} | ({"request_check": "lease"} if "lease" in name else {})
-    elif name == "local":
+    if name == "local":
         location = f"keyspace+unix://{nodes.nodes['n1'].data}/node.sock"
     elif name == "cluster-local":
         options |= {"consistency": "session", "replica": str(nodes.followers()[0].data)}
@@ -184,7 +184,7 @@ def _start(name: str, workspace: Workspace, hosts: Sequence[Host], stack: ExitSt
     if name in ("folder", "full"):
         options = {"max_bytes": FULL_BYTES} if name == "full" else {}
         return Peer({"BACKEND": KEYSPACE, "LOCATION": str(workspace.folder(name)), "OPTIONS": options})
-    if name in ("node", "request", "local") or name.startswith("cluster"):
+    if name in ("node", "local") or name.startswith("cluster"):
         return start_nodes(name, workspace, stack, hosts)
     if name == "redis-synced":
         return _start_synced_redis(name, workspace, hosts)
@@ -193,12 +193,14 @@ def _start(name: str, workspace: Workspace, hosts: Sequence[Host], stack: ExitSt
         server = memcached_server(workspace, name, 256, host)
         backend = "django.core.cache.backends.memcached.PyLibMCCache"
         return Peer({"BACKEND": backend, "LOCATION": f"{host.address}:{server.port}"}, (server.process.pid,))
-    if name in ("redis", "vcache"):
+    if name in ("redis", "redis-tracking", "vcache"):
         server = redis_server(workspace, name, host=host)
         location = f"redis://{host.address}:{server.port}"
         settings: dict[str, Any] = {"BACKEND": DJANGO_REDIS, "LOCATION": location}
         if name == "vcache":
             settings |= {"BACKEND": "django_vcache.backend.ValkeyCache", "OPTIONS": {"SERIALIZER": "pickle"}}
+        elif name == "redis-tracking":
+            settings["OPTIONS"] = {"CONNECTION_POOL_CLASS": "benchmarks.tracking_redis.TrackingPool"}
         return Peer(settings, (server.process.pid,))
     if name == "diskcache":
         return Peer({"BACKEND": "diskcache.DjangoCache", "LOCATION": str(workspace.folder(name))})

@@ -57,8 +57,8 @@ def test_tags(tmp_path: Path) -> None:
 
 
 def test_many_workers(tmp_path: Path) -> None:
-    found = run("many_workers.py", tmp_path, "--only=request", "--workers=2", "--pages=4")
-    assert min(found["Node, `request`"].values()) > 0
+    found = run("many_workers.py", tmp_path, "--only=node", "--workers=2", "--pages=4")
+    assert min(found["Node"].values()) > 0
 
 
 def test_calls_beside_a_computing_thread(tmp_path: Path) -> None:
@@ -73,8 +73,8 @@ def test_workers_that_compute(tmp_path: Path) -> None:
 
 
 def test_a_whole_site(tmp_path: Path) -> None:
-    found = run("whole_site.py", tmp_path, "--only=request", "--servers=gunicorn", *SHORT)
-    assert min(found["gunicorn"]["request"].values()) > 0
+    found = run("whole_site.py", tmp_path, "--only=node", "--servers=gunicorn", *SHORT)
+    assert min(found["gunicorn"]["node"].values()) > 0
 
 
 @pytest.mark.exhaustive
@@ -98,7 +98,7 @@ def test_a_site_across_a_network(tmp_path: Path) -> None:
         pytest.skip("needs root, iproute2, vde-switch and vde-wirefilter")
     if subprocess.run(["unshare", "--net", "true"], capture_output=True).returncode:
         pytest.skip("this machine allows no network namespaces")
-    devices, names = socket.if_nameindex(), ("node", "cluster-lease-request")
+    devices, names = socket.if_nameindex(), ("node", "cluster")
     found = run("network.py", tmp_path, f"--only={','.join(names)}", "--clients=4", *SHORT)
     assert all(min(found[phase][name].values()) > 0 for phase in ("few clients", "many clients") for name in names)
     # Load can only lengthen it. Without the delay it would be a tenth.
