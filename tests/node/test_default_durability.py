@@ -24,7 +24,7 @@ import pytest
 import redis
 
 from django_keyspace import keyspace
-from django_keyspace.backend import DurableCache, KeyspaceCache
+from django_keyspace.backend import DjangoRedisCache, DurableCache, KeyspaceCache
 from django_keyspace.exceptions import DamagedStore, NoConnection, UnknownOutcome
 from django_keyspace.kyoto import KyotoTycoon
 from django_keyspace.node.data_folder import STORE_FOLDER
@@ -220,6 +220,15 @@ def test_a_cache_that_deletes_a_durable_record_waits_too(site: Site, how: str) -
     }
     deletions[how]()
     assert ":1:session" not in site.keys_after_a_power_cut()
+
+
+def test_the_redis_client_of_a_cache_syncs_its_commands_and_scripts(site: Site) -> None:
+    pytest.importorskip("lupa")
+    client = DjangoRedisCache(site.location, {}).client.get_client()
+    client.set("command", 1)
+    assert "command" in site.keys_after_a_power_cut()
+    client.eval("redis.call('set', KEYS[1], 1)", 1, "script")
+    assert "script" in site.keys_after_a_power_cut()
 
 
 def test_a_delete_that_finds_nothing_vouches_for_the_earlier_one(site: Site) -> None:
