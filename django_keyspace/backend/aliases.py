@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import sys
 from collections.abc import Mapping
 from typing import Any, cast
 
@@ -16,6 +15,7 @@ from django.utils.module_loading import import_string
 from django_keyspace.backend.cache import KeyspaceCache
 from django_keyspace.backend.config.entries import native_options
 from django_keyspace.backend.config.options import Config, make_config
+from django_keyspace.backend.tagging.key_value_models import defined_models as defined_models
 from django_keyspace.exceptions import ConfigurationError
 
 
@@ -74,12 +74,6 @@ def valid_configs() -> dict[str, Config]:
         with contextlib.suppress(ConfigurationError, ImproperlyConfigured, ImportError):
             configs[alias] = alias_config(alias)
     return configs
-
-
-def defined_models() -> list[Any]:
-    """Return the site's key-value models, without importing their package on a site that has none."""
-    registry = sys.modules.get("django_keyspace.kv.registry")
-    return [] if registry is None else list(registry.get_models())
 
 
 def entry_config(alias: str) -> Config | None:

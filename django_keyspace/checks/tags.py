@@ -7,38 +7,24 @@ from typing import Any, Final
 
 from django.conf import settings
 from django.core.checks import CheckMessage, Tags, Warning, register
-from django.utils.module_loading import import_string
 
-_TAG_MIDDLEWARE: Final = "django_keyspace.tags.TagMiddleware"
 _DUMMY_BACKEND: Final = "django.core.cache.backends.dummy.DummyCache"
-_CACHE_MIDDLEWARE: Final = (
-    "django.middleware.cache.UpdateCacheMiddleware",
-    "django.middleware.cache.FetchFromCacheMiddleware",
-)
 
 
 @register(Tags.caches)
 def check_tag_middleware(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
     """Warn if ``TagMiddleware`` comes after Django's cache middleware, or is missing although the site uses tags.
 
-    In both cases, cached pages get no tags, and so they outlive their invalidation.
+    In both cases, cached pages get no tags. A site that tracks its tables then refuses to cache them.
     """
-    hint = f"Put {_TAG_MIDDLEWARE!r} first in MIDDLEWARE."
-    order_warnings: list[CheckMessage] = []
-    for path in settings.MIDDLEWARE or ():
-        # These include the base classes, so that a subclass of either middleware counts too.
-        class_paths = _class_paths(path)
-        # The warnings so far are about the cache middleware that precedes it.
-        if _TAG_MIDDLEWARE in class_paths:
-            return order_warnings
-        if not class_paths.isdisjoint(_CACHE_MIDDLEWARE):
-            message = f"TagMiddleware comes after {path}, so cached pages miss their tags."
-            order_warnings.append(Warning(message, hint=hint, id="keyspace.W013"))
+    from django_keyspace.backend.tagging.middleware_order import REMEDY, placement
 
-    if not _uses_tags():
-        return []
-    message = "The site uses tags without their middleware, so invalidating a tag leaves cached pages in place."
-    return [Warning(message, hint=hint, id="keyspace.W012")]
+    is_present, preceding = placement()
+    if is_present or not _uses_tags():
+        messages = [f"TagMiddleware comes after {path}, so cached pages miss their tags." for path in preceding]
+        return [Warning(message, hint=REMEDY, id="keyspace.W013") for message in messages]
+    message = "The site uses tags without their middleware, so cached pages miss their tags."
+    return [Warning(message, hint=REMEDY, id="keyspace.W012")]
 
 
 @register(Tags.caches)
@@ -81,12 +67,3 @@ def _uses_tags() -> bool:
     get_resolver().url_patterns  # noqa: B018 - imports the views
     computations = sys.modules.get("django_keyspace.backend.tagging.computations")
     return computations is not None and bool(computations.is_in_use())
-
-
-def _class_paths(path: str) -> set[str]:
-    """Return the dotted names of a middleware's class and its bases. A function has none."""
-    try:
-        middleware = import_string(path)
-    except ImportError:  # Django reports this when it starts to serve
-        return set()
-    return {f"{base.__module__}.{base.__qualname__}" for base in getattr(middleware, "__mro__", ())}

@@ -8,6 +8,7 @@ from django.apps import apps
 from django.core.exceptions import AppRegistryNotReady
 
 from django_keyspace._utils.quoting import shown
+from django_keyspace.backend.tagging.key_value_models import model_defined
 from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.kv.django_internals import expose_models
 from django_keyspace.kv.errors import ModelsNotReady, nearest
@@ -66,6 +67,7 @@ def register(model: type[Model]) -> None:
     _models[meta.label_lower] = model
     # Let Django's apps.get_model() find the model, too.
     expose_models(meta.app_label, lambda name: _models[f"{meta.app_label}.{name}".lower()])
+    model_defined.send(model)
 
 
 def forget(model: type[Model]) -> None:

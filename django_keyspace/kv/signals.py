@@ -82,8 +82,3 @@ pre_delete: Final = RelayedSignal(orm_signals.pre_delete)
 """Sent before an object is deleted, with the arguments of Django's signal."""
 post_delete: Final = RelayedSignal(orm_signals.post_delete)
 """Sent after an object is deleted, with the arguments of Django's signal."""
-outcome_unknown: Final = ModelSignal()
-"""Internal. Sent in place of ``post_save`` or ``post_delete`` if the write may or may not have been applied.
-
-The further argument ``error`` is the ``UnknownOutcome``.
-"""

@@ -9,7 +9,6 @@ from typing import Any
 from unittest import mock
 
 import pytest
-from django.core.cache import cache
 from django.core.exceptions import FieldDoesNotExist, ValidationError
 from django.db import models as f
 from django.db import transaction
@@ -169,7 +168,7 @@ async def test_asave_calls_a_save_that_is_patched_after_the_class_was_created(de
     assert thing.pk is not None
 
 
-def test_errors_name_the_remedy(define: Define, caplog: pytest.LogCaptureFixture) -> None:
+def test_errors_name_the_remedy(define: Define) -> None:
     model = define(n=f.TextField())
     with pytest.raises(ConfigurationError, match="'once' cannot have expressions"):
         define(meta={"constraints": [f.UniqueConstraint(Lower("n"), name="once")]}, n=f.TextField())
@@ -180,8 +179,6 @@ def test_errors_name_the_remedy(define: Define, caplog: pytest.LogCaptureFixture
     with pytest.raises(FieldDoesNotExist) as caught:
         model.objects.filter(m=1)
     assert caught.type is kv.UnknownField
-    cache.set("page", 1, tags=[model])
-    assert "Pass it to tags.register()" in caplog.text
 
 
 @isolate_apps("django_keyspace")

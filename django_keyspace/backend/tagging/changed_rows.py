@@ -195,10 +195,15 @@ class Relations:
         """Return whether a deletion of a model's rows can reach a watched model."""
         return not self._upstream.isdisjoint(class_names(model))
 
+    def end_tags(self, through: Any) -> set[str]:
+        """Return the class tags of the models that a through model joins. Any other model has none."""
+        relations = [relation for table in class_names(through) for relation in self._joins.get(table, ())]
+        return {end for relation in relations for end in relation.ends}
+
     def end_fields(self, through: Any) -> list[Any]:
         """Return the foreign keys of a through model that point to the ends of its relation."""
         relations = [relation for table in class_names(through) for relation in self._joins.get(table, ())]
-        end_tags = {end for relation in relations for end in relation.ends}
+        end_tags = self.end_tags(through)
         declared_names = {name for relation in relations for name in relation.through_fields}
         foreign_keys = [field for field in through._meta.concrete_fields if field.is_relation]
         declared = [foreign_key for foreign_key in foreign_keys if foreign_key.name in declared_names]

@@ -3,6 +3,8 @@
 Other models need receivers too. A *through* model joins the two *ends* of a many-to-many relation, and its rows change them.
 Deleting an object of a *watched* model can change a registered object without a signal, as with ``SET_NULL``. Deleting one of a
 *moving* model can point a through row to another object. ``changed_rows.py`` finds these models.
+
+Writes without any signal are left to ``bulk_writes.py``, and key-value models to ``key_value_models.py``.
 """
 
 from __future__ import annotations
@@ -20,16 +22,12 @@ from django.dispatch import Signal
 
 from django_keyspace._utils.quoting import shown
 from django_keyspace.backend.tagging import transactions
+from django_keyspace.backend.tagging.bulk_writes import BulkWriteWatcher
 from django_keyspace.backend.tagging.changed_rows import Deletion, Relations, row_names, target_names
+from django_keyspace.backend.tagging.key_value_models import is_key_value_model
 from django_keyspace.backend.tagging.names import class_names, is_registered, names_of, registered_tags
+from django_keyspace.backend.tagging.statements import Changed
 from django_keyspace.exceptions import InvalidArgument
-
-Changed = Callable[[Collection[str], Any], None]
-
-
-def is_key_value_model(model: type) -> bool:
-    """Return whether a class is a key-value model, without importing their package."""
-    return any(base.__module__ == "django_keyspace.kv.model" for base in model.__mro__)
 
 
 def _dispatch_uid(entry: tuple[Any, ...]) -> object:
@@ -75,9 +73,10 @@ class Registry:
         # Signals hold receivers weakly, so those of a migration's many short-lived classes go with their classes.
         self._receivers: WeakKeyDictionary[type, _Receivers] = WeakKeyDictionary()
         self._deletions: WeakKeyDictionary[object, Deletion] = WeakKeyDictionary()
+        self._bulk_writes = BulkWriteWatcher(changed, self._relations, self._models_with_tags)
 
     def add(self, model: Any) -> None:
-        """Register a model. The caller connects the signals of a key-value model.
+        """Register a model.
 
         Raises:
             InvalidArgument: the argument is not a concrete model class.
@@ -93,10 +92,11 @@ class Registry:
                 for other_model in list(app_models.values()):
                     self._class_prepared(other_model)
             self._connect_all([*class_names(model), *self._relations.follow_all()])
+            self._bulk_writes.start()
 
-    def key_value_object_changed(self, sender: type, instance: object, **details: object) -> None:
-        """Receive ``post_save`` and ``post_delete`` of a key-value model."""
-        self._changed(names_of([sender, instance]), None)
+    def _models_with_tags(self) -> list[Any]:
+        """Return the model classes whose rows have tags."""
+        return [model for model in list(self._receivers) if self._relations.has_tags(model)]
 
     def _class_prepared(self, sender: Any, **details: object) -> None:
         """Index a model class by its tags, connect its receivers, and record its relations. Each class is handled once.
@@ -125,6 +125,7 @@ class Registry:
     def _on_models_loaded(self, *models: Any, add_relation: Callable[..., Iterable[str]]) -> None:
         """Record a relation whose models are all loaded, and connect the receivers that it makes necessary."""
         self._connect_all(add_relation(*models))
+        self._bulk_writes.forget_tables()
 
     def _connect_all(self, tags: Iterable[str]) -> None:
         """Connect the receivers of all model classes that have one of these tags."""
@@ -147,6 +148,7 @@ class Registry:
         if receivers.roles == roles:
             return
         receivers.roles = roles
+        self._bulk_writes.forget_tables()
         if is_through:
             signals.m2m_changed.connect(receivers.relation_changed, model)
         if model._meta.auto_created:  # it sends no other signals

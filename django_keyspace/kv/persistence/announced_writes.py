@@ -1,4 +1,4 @@
-"""Keeps the write of an object together with its ``post_save`` or ``post_delete``, on which the invalidation of tags relies."""
+"""Keeps the write of an object together with its ``post_save`` or ``post_delete``."""
 
 from __future__ import annotations
 
@@ -30,44 +30,31 @@ class AnnouncedWrite:
 
     def run(self) -> bool:
         """Write, send the signal, and return the write's result."""
-        try:
-            result = self.storage._run(self.write)
-        except UnknownOutcome as error:
-            self.announce(error)
-            raise
+        result = self.storage._run(self.write)
         self.announce()
         return result
 
     def announce(self, error: UnknownOutcome | None = None) -> None:
-        """Send the signal, or ``outcome_unknown`` after such an error. A transaction calls this after its commit."""
+        """Send the signal, unless the write's outcome is unknown. A transaction calls this after its commit."""
         if error is None:
             self.signal.send(**self.arguments)
-        else:
-            signals.outcome_unknown.send(error=error, **self.arguments)
 
     async def aannounce(self, error: UnknownOutcome | None = None) -> None:
         """Async version of :meth:`announce`."""
         if error is None:
-            await self._send(self.signal)
-        else:
-            await self._send(signals.outcome_unknown, error=error)
+            await self._send()
 
     async def arun(self) -> bool:
         """Async version of :meth:`run`."""
         return await run_to_completion(self._write_and_send())
 
     async def _write_and_send(self) -> bool:
-        try:
-            result = await self.storage._arun(self.write)
-        except UnknownOutcome as error:
-            await self.aannounce(error)
-            raise
+        result = await self.storage._arun(self.write)
         await self.aannounce()
         return result
 
-    async def _send(self, signal: signals.ModelSignal, **more: object) -> None:
-        arguments = self.arguments | more
-        if signal._has_async_receivers(self.arguments["sender"]) and not has_caller_left():
-            await signal.asend(**arguments)
+    async def _send(self) -> None:
+        if self.signal._has_async_receivers(self.arguments["sender"]) and not has_caller_left():
+            await self.signal.asend(**self.arguments)
         else:  # asend() would need the thread of a request that may have ended
-            await call_in_thread(partial(signal.send, **arguments))
+            await call_in_thread(partial(self.signal.send, **self.arguments))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import datetime
-import logging
 import uuid
 from decimal import Decimal
 from typing import Any
@@ -72,21 +71,20 @@ def test_one_row_has_one_tag(settings: Any, field: Any, loaded: object, spelling
 
 
 @isolate_apps("django_keyspace")
-def test_a_model_that_invalidates_nothing_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_model_that_invalidates_nothing_is_refused() -> None:
     forgotten, watched, tracked, manual = map(model, ["Forgotten", "Watched", "Followed", "OnlyInvalidated"])
     tags.register(watched)
     tracked_tags.add("django_keyspace.followed")
     try:
-        with caplog.at_level(logging.WARNING):
-            names_of(manual)
-            dependency_names(["text", watched, model("WatchedChild", watched), tracked])
-            assert dependency_names(tracked(pk=1)) == {"django_keyspace.followed", "django_keyspace.followed:1"}
-            assert not caplog.messages
-            dependency_names([SimpleLazyObject(lambda: forgotten(pk=1)), forgotten(pk=2), forgotten])
+        names_of(manual)
+        dependency_names(["text", watched, model("WatchedChild", watched), tracked])
+        assert dependency_names(tracked(pk=1)) == {"django_keyspace.followed", "django_keyspace.followed:1"}
+        assert dependency_names(watched(pk=1)) == {"django_keyspace.watched:*", "django_keyspace.watched:1"}
+        for tag in (SimpleLazyObject(lambda: forgotten(pk=1)), forgotten(pk=2), forgotten):
+            with pytest.raises(InvalidArgument, match=r"django_keyspace.Forgotten .* tags.track\(\)"):
+                dependency_names([tag])
     finally:
         tracked_tags.remove("django_keyspace.followed")
-    (message,) = caplog.messages
-    assert "django_keyspace.Forgotten" in message and "tags.track()" in message
 
 
 @isolate_apps("django_keyspace")
@@ -98,6 +96,7 @@ def test_a_template_may_depend_on_nothing_an_unsaved_object_or_a_class() -> None
     brand = model("Brand", key=models.UUIDField(primary_key=True, default=uuid.uuid4))
     country = model("Country", code=models.CharField(primary_key=True))
     item = model("Item", brand=models.OneToOneField(brand, models.SET_NULL, null=True))
+    tags.register(item, brand, country, ShownScore)
     context = {"pear": item(pk=1), "draft": item(), "some": [None, item(pk=2)]}
     context |= {"Item": item, "Brand": brand, "Country": country, "Score": ShownScore, "score": ShownScore(pk=3)}
     engine = Engine(libraries={"keyspace": "django_keyspace.templatetags.keyspace"})
@@ -105,7 +104,7 @@ def test_a_template_may_depend_on_nothing_an_unsaved_object_or_a_class() -> None
     def tags_of(arguments: str) -> set[str]:
         with Computation() as computation:
             engine.from_string("{% load keyspace %}{% depends_on " + arguments + " %}").render(Context(context))
-        return {name.removeprefix("django_keyspace.") for name in computation.names}
+        return {name.removeprefix("django_keyspace.") for name in computation.names if name != "django_keyspace.item:*"}
 
     assert tags_of("pear pear.brand pear.brand.item None some 'prices'") == {"item:1", "item:2", "prices"}
     context |= {"nothing": SimpleLazyObject(lambda: None), "user": SimpleLazyObject(AnonymousUser)}

@@ -19,7 +19,7 @@ from django.db.models import signals
 from django.test.utils import CaptureQueriesContext, isolate_apps
 
 from django_keyspace import kv, tags
-from django_keyspace.backend.tagging.names import names_of
+from django_keyspace.backend.tagging.names import is_registered, names_of
 
 pytestmark = pytest.mark.django_db
 APP = "django_keyspace"
@@ -102,7 +102,8 @@ def _cache(settings: Any, tmp_path: Any) -> None:
 def check(change: Callable[[], object], *, drops: list[Any], keeps: list[Any]) -> None:
     things = {f"{number}:{min(names_of(thing))}": thing for number, thing in enumerate([*drops, *keeps])}
     for name, thing in things.items():
-        cache.set(name, 1, tags=[thing])
+        # An unregistered model is refused as a tag, but the ends of a registered one's relations are still invalidated.
+        cache.set(name, 1, tags=[thing] if isinstance(thing, str) or is_registered(thing) else names_of(thing))
     assert list(cache.get_many(things)) == list(things)
     change()
     assert list(cache.get_many(things)) == list(things)[len(drops) :]
@@ -120,6 +121,44 @@ def test_a_deletion_invalidates_the_objects_whose_foreign_key_it_sets(site: Any,
         article, review = (each.objects.create(**{f"{field}_id": section.pk}) for each in (site.Article, site.Review))
         check(delete, drops=[article, review, site.Article], keeps=[other])
     check(site.Section.objects.create().delete, drops=[], keeps=[other, site.Article])
+
+
+def test_an_update_invalidates_the_objects_that_it_names_or_else_all(site: Any) -> None:
+    articles = site.Article.objects
+    first, other = articles.create(), articles.create()
+    review = site.Review.objects.create()
+    check(lambda: articles.filter(pk=first.pk).update(issue=None), drops=[first, site.Article], keeps=[other, review])
+    check(lambda: articles.bulk_update([first, review], ["issue"]), drops=[first, review, site.Article], keeps=[other])
+    check(lambda: articles.bulk_create([site.Article()]), drops=[site.Article], keeps=[first, other])
+    upsert = partial(articles.bulk_create, update_conflicts=True, update_fields=["issue"], unique_fields=["id"])
+    through = site.Article.subjects.through
+    subject = site.Subject.objects.create()
+    for write in (
+        lambda: articles.filter(issue=None).update(issue=None),
+        lambda: articles.exclude(pk=other.pk).update(issue=None),
+        lambda: articles.filter(models.Q(pk=other.pk) | models.Q(issue=None)).update(issue=None),
+        lambda: articles.filter(pk__in=articles.values("pk")).update(issue=None),
+        lambda: upsert([site.Article(pk=first.pk)]),
+        lambda: connection.cursor().execute(f"UPDATE {site.Article._meta.db_table} SET issue_id = NULL"),
+        lambda: through.objects.create(article=first, subject=subject),
+        lambda: through.objects.all().delete(),
+        lambda: through.objects.bulk_create([through(article=first, subject=subject)]),
+    ):
+        check(write, drops=[first, review, site.Article], keeps=["prices"])
+
+
+def test_an_update_inside_a_save_is_no_part_of_it(site: Any) -> None:
+    first, other = site.Article.objects.create(), site.Article.objects.create()
+
+    def update_all(**details: object) -> None:
+        site.Article.objects.update(issue=None)
+
+    check(first.save, drops=[first], keeps=[other])
+    signals.post_save.connect(update_all, site.Article)
+    try:
+        check(first.save, drops=[first, other], keeps=[])
+    finally:
+        signals.post_save.disconnect(update_all, site.Article)
 
 
 def test_a_deletion_invalidates_the_other_ends_of_its_relations(site: Any) -> None:

@@ -22,6 +22,7 @@ from django.test.utils import isolate_apps
 
 from django_keyspace import kv, tags
 from django_keyspace.backend.tagging import computations
+from django_keyspace.backend.tagging.names import is_registered, names_of
 from django_keyspace.checks.tags import check_tag_middleware
 from django_keyspace.exceptions import InvalidArgument, NoConnection, NotSupported
 from django_keyspace.kyoto import KT_NONE, KyotoTycoon, TokyoTyrant
@@ -231,7 +232,8 @@ def cached(*things: object) -> list[bool]:
 
 def cache_all(*things: object) -> tuple[object, ...]:
     for number, thing in enumerate(things):
-        cache.set(str(number), 1, tags=[thing])
+        # An unregistered model is refused as a tag, but the ends of a registered one's relations are still invalidated.
+        cache.set(str(number), 1, tags=[thing] if is_registered(thing) else names_of(thing))
     assert all(cached(*things))
     return things
 

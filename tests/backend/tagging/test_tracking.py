@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import logging
+import os
 import sqlite3
+import uuid
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from datetime import date
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -24,10 +28,13 @@ from django.template import Context, Template
 from django.test.utils import isolate_apps
 
 from django_keyspace import kv, tags
-from django_keyspace.backend.tagging.tables import tracked_tags
+from django_keyspace.backend.per_request import serving
+from django_keyspace.backend.tagging import middleware_order
+from django_keyspace.backend.tagging.key_value_models import model_defined
+from django_keyspace.backend.tagging.tables import excluded_fields, tracked_tags
 from django_keyspace.backend.tagging.tracking import Tracker
 from django_keyspace.checks.tags import check_tag_middleware, check_tracked_aliases
-from django_keyspace.exceptions import InvalidArgument, NotANumber
+from django_keyspace.exceptions import ConfigurationError, InvalidArgument, NotANumber
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -38,13 +45,16 @@ OURS = "django_keyspace.backend.KeyspaceCache"
 def tracker(settings: Any, store_folder: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Tracker]:
     settings.CACHES = {"default": {"BACKEND": OURS, "LOCATION": store_folder}}
     settings.TEMPLATES = [{"BACKEND": "django.template.backends.django.DjangoTemplates"}]
+    settings.MIDDLEWARE = ["django_keyspace.tags.TagMiddleware"]
     tracker = Tracker(tags._tracker._changed)
     monkeypatch.setattr(tags, "_tracker", tracker)
     yield tracker
     class_prepared.disconnect(tracker._add_late_model)
     connection_created.disconnect(tracker._install)
-    connection.execute_wrappers.clear()
+    connection.execute_wrappers[:] = [wrapper for wrapper in connection.execute_wrappers if wrapper is not tracker]
     tracked_tags.clear()
+    excluded_fields.clear()
+    model_defined.disconnect(tracker._add_late_key_value_model)
 
 
 @pytest.fixture(scope="module")
@@ -78,6 +88,113 @@ def drops(read: Callable[[], object], write: Callable[[], object]) -> bool:
     assert "value" in cache
     write()
     return "value" not in cache
+
+
+UPDATE_CACHE = "django.middleware.cache.UpdateCacheMiddleware"
+
+
+@pytest.mark.parametrize("middleware", [[], [UPDATE_CACHE, "django_keyspace.tags.TagMiddleware"]])
+@pytest.mark.parametrize("key", ["views.decorators.cache.cache_page..GET.abc", "template.cache.price.abc"])
+def test_no_page_is_cached_outside_the_middleware(
+    middleware: list[str], key: str, settings: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tags.track()
+    settings.MIDDLEWARE = middleware
+    monkeypatch.setattr(serving, "_serving_process", None)
+    cache.set(key, "of a worker")
+    assert cache.get(key) == "of a worker"
+    monkeypatch.setattr(serving, "_serving_process", os.getpid())
+    cache.set(key, "of a test that overrides MIDDLEWARE")
+    assert cache.get(key) is None
+    monkeypatch.setattr(middleware_order, "are_settings_overridden", lambda: False)
+    with pytest.raises(ConfigurationError, match="TagMiddleware' first"):
+        cache.set(key, "of a site")
+    assert cache.set("plain", 1)
+
+
+class Racer(kv.Model):
+    name = models.CharField(max_length=9, primary_key=True)
+    score = models.IntegerField(default=0, db_index=True)
+    views = models.IntegerField(default=0)
+
+    class Meta:
+        app_label = "django_keyspace"
+
+
+class Heat(kv.Model):
+    day = models.DateField()
+    lane = models.UUIDField(default=uuid.uuid4)
+    score = models.IntegerField(default=0)
+
+    class Meta:
+        app_label = "django_keyspace"
+        key = ("day", "lane")
+
+
+tags.register(Heat)
+
+
+def in_transaction(obj: Any) -> None:
+    with kv.atomic():
+        obj.incr("score")
+
+
+OBJECT_WRITES: dict[str, Callable[[Any], object]] = {
+    "save": lambda obj: obj.save(),
+    "delete": lambda obj: obj.delete(),
+    "incr": lambda obj: obj.incr("score"),
+    "aincr": lambda obj: async_to_sync(obj.aincr)("score"),
+    "update": lambda obj: type(obj).objects.filter(score=1).update(score=2),
+    "delete by query": lambda obj: type(obj).objects.filter(score=1).delete(),
+    "bulk_update": lambda obj: type(obj).objects.bulk_update([obj], ["score"]),
+    "kv.atomic": in_transaction,
+}
+
+
+@pytest.mark.parametrize("name", OBJECT_WRITES)
+def test_key_value_models_are_tracked(name: str) -> None:
+    tags.track()
+    for read in (lambda: Racer.objects.get(pk="ada").score, Racer.objects.count, Racer.objects.filter(pk="bob").exists):
+        Racer.objects.all().delete()
+        racer = Racer.objects.create(name="ada", score=1)
+        assert drops(read, partial(OBJECT_WRITES[name], racer))
+
+
+@pytest.mark.parametrize("name", OBJECT_WRITES)
+def test_a_write_of_a_registered_key_value_model_invalidates_its_own_objects(name: str) -> None:
+    heat, other = (Heat.objects.create(day=date(2030, 1, 2), score=score) for score in (1, 5))
+    for key, tag in {"heat": heat, "other": other, "class": Heat}.items():
+        cache.set(key, 1, tags=[tag])
+    OBJECT_WRITES[name](heat)
+    assert list(cache.get_many(["heat", "other", "class"])) == ["other"]
+
+
+@pytest.mark.parametrize("excluded", [Racer, "django_keyspace.Racer", "django_keyspace.Racer.views"])
+def test_key_value_models_and_their_fields_can_be_excluded(excluded: object) -> None:
+    tags.track(exclude=[excluded])
+    racer = Racer.objects.create(name="ada")
+    assert not drops(Racer.objects.count, lambda: racer.incr("views"))
+    assert drops(Racer.objects.count, lambda: racer.incr("score")) == str(excluded).endswith("views")
+
+
+def test_values_expire_with_their_objects() -> None:
+    tags.track()
+    racer = Racer(name="ada")
+    racer.save(timeout=100)
+    cache.set("declared", 1, None, tags=[racer])
+    cache.set("shorter", 1, 50, tags=[racer])
+    cache.get_or_set("read", lambda: list(Racer.objects.values_list("name")), 600)
+    cache.get_or_set("derived", lambda: cache.get("declared"), 600, lock=True)
+    assert all(50 < cache.ttl(key) <= 101 for key in ("declared", "read", "derived")) and cache.ttl("shorter") <= 50
+    assert cache.get_or_set("declared", 2, tags=[racer]) == 1
+
+
+def test_a_model_is_a_tag_only_once_its_changes_invalidate() -> None:
+    with pytest.raises(InvalidArgument, match=r"tags.register\(\) or tags.track\(\)"):
+        cache.set("count", 0, tags=[Racer])
+    count = cache.memoize(prefix="count", tags=[Racer])(lambda: 0)  # a module may be imported before ready()
+    tags.track()
+    assert count() == 0 and cache.tags_of(count.cache_key()) == ["django_keyspace.racer"]
 
 
 def test_all_models_but_sessions_are_tracked_unless_these_are_named() -> None:
@@ -122,7 +239,7 @@ def test_an_unknown_name_is_refused_and_changes_nothing(name: object) -> None:
     for call in (lambda: tags.track("sessions", name), lambda: tags.track(exclude=[name])):
         with pytest.raises(InvalidArgument, match="Use a model class"):
             call()
-    assert not tracked_tags and not connection.execute_wrappers
+    assert not tracked_tags and tags._tracker not in connection.execute_wrappers
 
 
 def test_a_single_field_and_an_early_call_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -223,7 +340,9 @@ def test_the_wrapper_is_installed_once_and_outlasts_a_block_of_another(tracker: 
         tags.track()
     connection.close()
     connection.ensure_connection()
-    assert connection.execute_wrappers == [tracker]
+    assert [wrapper for wrapper in connection.execute_wrappers if wrapper is not tags._registry._bulk_writes] == [
+        tracker
+    ]
 
 
 def test_sqlite_has_committed_a_write_with_returning_before_the_invalidation(shop: Any, tracker: Tracker) -> None:
