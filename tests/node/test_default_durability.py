@@ -210,6 +210,7 @@ def test_a_cache_that_deletes_a_durable_record_waits_too(site: Site, how: str) -
         scripted.script("logout")
 
     site.alias(evictable=False).set(":1:session", 1)
+    assert ":1:session" in site.keys_after_a_power_cut()
     deletions: dict[str, Callable[[], object]] = {
         "delete": lambda: cache.delete(":1:session"),
         "async": lambda: asyncio.run(cache.adelete(":1:session")),
