@@ -198,7 +198,7 @@ def test_values_that_release_0_2_0_stored(
     erase(old, old._storage().schema.fields.key)
     items = define(x=field(**{option: True})).objects
     with pytest.raises(kv.ModelChanged, match="keyspace_reindex"):
-        items.get(x=value)
+        items.get()
     if value == "a" or issubclass(field, f.BooleanField):  # the others would not work in the ORM
         run()
         items.get(x=value).save()
