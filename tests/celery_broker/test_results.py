@@ -372,3 +372,37 @@ def test_evictable_results_are_reported(
     assert [message.id for message in check_aliases()].count("keyspace.W025") == warnings
     settings.CELERY_RESULT_BACKEND = "django-cache"  # which falls back to the default alias
     assert [message.id for message in check_aliases()].count("keyspace.W025") == (alias != "jobs")
+
+
+@pytest.fixture
+def app_with_another_broker(settings: Any, store_folder: Path) -> Iterator[Any]:
+    """An app that names no alias for its results, on a site whose default alias is a cache. Nothing connects to the broker."""
+    pages = {"BACKEND": "django_keyspace.backend.KeyspaceCache", "LOCATION": store_folder / "pages"}
+    settings.CACHES = {"default": pages, "jobs": jobs_alias(store_folder / "jobs")}
+    backend = "django_keyspace.celery_results:Backend"
+    with celery.Celery(broker="amqp://127.0.0.1:1", backend=backend, fixups=[], set_as_current=False) as app:
+        yield app
+
+
+def test_results_do_not_go_to_a_cache_unasked(app_with_another_broker: Any) -> None:
+    backend = app_with_another_broker.backend
+    with pytest.raises(ConfigurationError, match="CELERY_CACHE_BACKEND"):
+        backend.as_uri()  # a worker calls this when it starts
+    with pytest.raises(ConfigurationError, match="CELERY_CACHE_BACKEND"):
+        backend.mark_as_done("id", 1)
+    assert caches["default"].list_keys() == []
+
+
+@pytest.mark.parametrize(
+    "choice", [{"cache_backend": "default"}, {"broker_url": "memory://"}, {"task_always_eager": True}], ids=str
+)
+def test_results_go_to_a_cache_if_it_is_named_or_in_tests(app_with_another_broker: Any, choice: dict[str, Any]) -> None:
+    app_with_another_broker.conf.update(choice)
+    app_with_another_broker.backend.mark_as_done("id", 1)
+    assert caches["default"].has_key("celery-task-meta-id")
+
+
+def test_results_go_to_a_durable_default_alias(app_with_another_broker: Any, settings: Any) -> None:
+    settings.CACHES = {"default": settings.CACHES["jobs"]}
+    app_with_another_broker.backend.mark_as_done("id", 1)
+    assert caches["default"].has_key("celery-task-meta-id")

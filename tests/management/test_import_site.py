@@ -12,6 +12,7 @@ import pytest
 from django.contrib.sessions.backends.cache import SessionStore
 from django.core.cache import cache, caches
 
+from django_keyspace.backend import KeyspaceCache
 from tests.management.conftest import alias_at, run
 from tests.management.real_servers import servers
 
@@ -259,13 +260,24 @@ def test_raw_keeps_the_cache_readable(site: Site, backend: str) -> None:
     assert cache.get_many(VALUES) == VALUES and ("instead of --raw" in said) == (backend == "KeyspaceCache")
 
 
+def test_clear_deletes_the_keys_that_raw_has_imported_for_a_redis_client(site: Site) -> None:
+    site.start(default={"KEY_PREFIX": "shop"})
+    site.switch()
+    site.run("--raw", "--yes")
+    client = cache.client.get_client()
+    assert client.exists("cart:7", *CLIENTS) == 1 + len(CLIENTS)
+    assert cache.status()["kept_records_by_database"][0] > len(CLIENTS)
+    cache.clear()
+    assert client.keys() == []
+
+
 def test_raw_stores_all_but_the_caches_values_for_good(site: Site) -> None:
     site.start(default={"KEY_PREFIX": "shop"})
     site.client.mset({"shop:1:price": "9.5", "shop:42:price": "7.5"})
     site.client.rpush("shop:42:log", pickle.dumps([1]))
     site.switch()
     site.run("--raw", "--yes")
-    cache.clear()
+    KeyspaceCache.clear(caches["default"])  # which deletes only evictable records
     client = cache.client.get_client()
     assert client.mget("shop:1:price", "shop:42:price") == [b"9.5", b"7.5"] and client.exists("mail")
     assert client.lrange("shop:42:log", 0, -1) == [pickle.dumps([1])] and cache.get("list") is None

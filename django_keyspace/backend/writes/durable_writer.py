@@ -21,6 +21,7 @@ from django_keyspace.store.records.record import (
     REDIS_KEY,
     TYPE_AT,
     Flag,
+    inflate,
     is_signed,
     payload_of,
     unchanged,
@@ -32,6 +33,9 @@ _KEEP_FLAGS: Final = frozenset(
 )
 """The writes that leave the flags of an existing record as they are."""
 _MAY_KEEP_FLAGS: Final = _KEEP_FLAGS | BLOCKS
+_AUTO_COMPRESSED: Final = int(Flag.COMPRESSED | Flag.AUTOMATIC)
+_INFLATED_BYTES_MAX: Final = 2**30
+"""Bounds the memory. The store checks its own limit for values."""
 _ATTEMPTS: Final = 5
 """How often a record is rewritten while others keep changing it."""
 
@@ -75,6 +79,19 @@ def make_durable_call(database: int, key: bytes, record: bytes) -> Call:
     flags = durable_flags(record) & ~int(Flag.OVERLAID)
     value = (record[TYPE_AT], flags, payload_of(record))
     return ("cas", database, unchanged(key, record), value, KEEP)
+
+
+def _rewrite_before_change(database: int, key: bytes, record: bytes) -> Call | None:
+    """Return the write that a record needs before a durable alias changes it, if any."""
+    flags = record[FLAGS_AT]
+    if flags & Flag.EVICTABLE and not should_become_durable(key, record):
+        return None
+    # An append decompresses a value, but leaves the flag AUTOMATIC, which would then read as the mark REDIS_KEY.
+    if flags & _AUTO_COMPRESSED == _AUTO_COMPRESSED and not is_signed(record):
+        plain_flags = flags & ~(_AUTO_COMPRESSED | int(Flag.EVICTABLE | Flag.OVERLAID))
+        payload = inflate(payload_of(record), _INFLATED_BYTES_MAX)
+        return ("cas", database, unchanged(key, record), (record[TYPE_AT], plain_flags, payload), KEEP)
+    return make_durable_call(database, key, record) if flags & Flag.EVICTABLE else None
 
 
 class DurableWriterEngine(Steppable):
@@ -134,11 +151,12 @@ class DurableWriterEngine(Steppable):
     def _rewrites_for(self, keys: list[bytes]) -> Steps[list[Call]]:
         """Read some keys, and return the writes that make their records non-evictable."""
         records, _, _, _ = yield safe_read(("get_many", self._database, [*keys, UNCOUNTED_KEY]))
-        return [
-            make_durable_call(self._database, key, record)
+        rewrites = [
+            _rewrite_before_change(self._database, key, record)
             for key, record in zip(keys, records, strict=False)
-            if record is not None and should_become_durable(key, record)
+            if record is not None
         ]
+        return [rewrite for rewrite in rewrites if rewrite is not None]
 
     def _keys_that_keep_flags(self, call: Call) -> Iterator[bytes]:
         """Yield the keys whose records a write may change without replacing their flags."""

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from django_keyspace.backend import DjangoRedisCache, DurableCache
+from django_keyspace.backend.writes.durable_writer import make_durable_call
 from django_keyspace.kyoto import KyotoTycoon
 from django_keyspace.store.reads.digest import _comparable
 from django_keyspace.store.records.record import REDIS_KEY, ValueType, record_of
@@ -72,3 +73,24 @@ def test_members_agree_on_a_collection_whose_mark_an_earlier_release_has_dropped
     assert _comparable(0, record_of((ValueType.LIST, REDIS_KEY, b"x"))) == record_of((ValueType.LIST, 0, b"x"))
     marked_text = record_of((ValueType.TEXT, REDIS_KEY, b"x"))
     assert _comparable(0, marked_text) == marked_text
+
+
+@pytest.mark.parametrize("is_made_durable_first", [False, True])
+def test_clear_spares_a_durable_text_that_was_once_compressed(
+    store_folder: Path, monkeypatch: pytest.MonkeyPatch, is_made_durable_first: bool
+) -> None:
+    cache = make_cache(store_folder)
+    records = DurableCache(store_folder, {"OPTIONS": {"max_bytes": "1M", "durability": "none"}})
+    monkeypatch.setattr(cache._alias_state.codec, "_lacks_room", lambda: True)
+    text = "a line of the log\n" * 2000
+    cache.set("log", text, 600)
+    engine = cache._alias_state.safe_engine
+    record = engine.execute("get", 0, b":1:log")
+    assert len(record) < len(text)
+    if is_made_durable_first:
+        engine.execute(*make_durable_call(0, b":1:log", record))
+
+    records.append("log", "the end")
+    cache.clear()
+    assert records.get("log") == text + "the end"
+    assert records.ttl("log") is not None
