@@ -13,8 +13,9 @@ from django_keyspace.backend.writes.durable_writer import make_durable_call
 from django_keyspace.kyoto import KyotoTycoon
 from django_keyspace.store.reads.digest import _comparable
 from django_keyspace.store.records.record import REDIS_KEY, ValueType, record_of
+from django_keyspace.testing import running_node
 
-pytest.importorskip("redis")
+redis = pytest.importorskip("redis")
 
 
 def make_cache(folder: Path, **options: Any) -> DjangoRedisCache:
@@ -94,3 +95,12 @@ def test_clear_spares_a_durable_text_that_was_once_compressed(
     cache.clear()
     assert records.get("log") == text + "the end"
     assert records.ttl("log") is not None
+
+
+@pytest.mark.slow
+def test_clear_deletes_the_keys_of_a_nodes_redis_port() -> None:
+    with running_node(redis="127.0.0.1:0") as node, redis.Redis.from_url(node.facts["redis"], protocol=2) as client:
+        client.set("limit", 10)
+        client.hset("cart", "pear", 2)
+        DjangoRedisCache(node.location, {}).clear()
+        assert client.keys() == []
