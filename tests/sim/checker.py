@@ -97,7 +97,7 @@ def check(
     """
     events = list(history.events if isinstance(history, History) else history)
     report = Report(events=len(events))
-    for kind, text, event in direct.complaints(events):
+    for kind, text, event in direct.complaints(events, evicting=evicting):
         report.violations.append(Violation(kind, text, event))
     begins = _beginnings(events, slack_us)
     counted = [

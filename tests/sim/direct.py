@@ -10,17 +10,26 @@ import bisect
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final
 
+from django_keyspace.store.records.record import Flag
 from tests.sim import calls, model
 from tests.sim.history import Event
 
 Complaint = tuple[str, str, Event]
 
 
-def complaints(events: Sequence[Event]) -> Iterator[Complaint]:
-    """Everything that the direct checks find."""
+def complaints(events: Sequence[Event], *, evicting: bool = False) -> Iterator[Complaint]:
+    """Everything that the direct checks find. With ``evicting``, the search alone judges the misses of evictable keys."""
+    evictable_keys = _evictable_keys(events) if evicting else set()
     for name, check in CHECKS.items():
         for text, event in check(events):
+            if check is lost_writes and event.result is None and tuple(event.call[1:3]) in evictable_keys:
+                continue
             yield name, f"{text}\n  {event.line()}", event
+
+
+def _evictable_keys(events: Sequence[Event]) -> set[model.Address]:
+    sets = (event.call for event in events if event.call[0] == "set")
+    return {(database, key) for _, database, key, (_, flags, _), *_ in sets if flags & Flag.EVICTABLE}
 
 
 def _answered(events: Iterable[Event], *names: str) -> list[Event]:

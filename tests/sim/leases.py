@@ -13,7 +13,7 @@ from unittest.mock import patch
 from django_keyspace.client import copies
 from django_keyspace.client.copy_memory import CopyMemory
 from django_keyspace.node.leases import grantor, marks, popularity
-from django_keyspace.store.records.record import deadline_of
+from django_keyspace.store.records.record import HEADER_BYTES, deadline_of
 from tests.sim.clock import SimClock
 from tests.sim.profiles import Plan
 from tests.sim.workload import FADING, POPULAR
@@ -123,9 +123,13 @@ class LeaseHolder:
                 raise Violated(f"{self._name} may still read {key!r}, which has expired on {node.id}")
             # A later leader's clock may be ahead, so that it sweeps the record before the lease ends.
             is_swept = watch.records[key] is None and 0 < deadline_ms <= watch.log_ms
-            if record != watch.records[key] and not is_swept:
+            if _without_bucket(record) != _without_bucket(watch.records[key]) and not is_swept:
                 raise Violated(f"{self._name} may still read {record!r} for {key!r}, which is {watch.records[key]!r}")
         self.copies._reads_by_key = reads_before
+
+
+def _without_bucket(record: bytes | None) -> bytes | None:
+    return record and record[: grantor.VERSION_BYTES] + record[HEADER_BYTES:]
 
 
 class LeaseWatch:

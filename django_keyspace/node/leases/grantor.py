@@ -18,8 +18,8 @@ from django_keyspace.operations import Call
 from django_keyspace.operations.leases import MARKS_MAX, WAIT_MS, Grant, Question
 from django_keyspace.store.records.record import (
     COLLECTION_TYPES,
-    FINGERPRINT_BYTES,
     FLAGS_AT,
+    HEADER_BYTES,
     TYPE_AT,
     Flag,
     deadline_of,
@@ -30,6 +30,8 @@ AGING_MS: Final = 120_000
 """A mark is revoked after one to two such periods without a read."""
 STORE_PARTS: Final = 8
 """Marked records take at most one part in this many of the store, since they are not evicted."""
+VERSION_BYTES: Final = HEADER_BYTES - 4
+"""A record's header without its bucket, which a sweep changes without writing the key."""
 _ROUNDING_MS: Final = 1
 """The clock is read in whole milliseconds."""
 _EVICTABLE: Final = int(Flag.EVICTABLE)
@@ -92,7 +94,8 @@ class Grantor:
         _, database, key, held = read
         marks = self._by_database.get(database)
         mark = None if marks is None else marks.by_key.get(key)
-        return read if mark is None or mark.fingerprint == held.removeprefix(CHECK_TAGS) else read[:3]
+        held_version = held.removeprefix(CHECK_TAGS)[:VERSION_BYTES]
+        return read if mark is None or mark.version == held_version else read[:3]
 
     def note_uses(self, database: int, keys: Iterable[bytes]) -> None:
         """Keep the marks of the keys that a client has read from its memory."""
@@ -166,9 +169,9 @@ class Grantor:
                 mark = marks.by_key[key] = Mark(self._last_write)
                 self._mark_count += 1
             mark.is_used = True
-            if not record and mark.fingerprint != held:
+            if not record and mark.version != held[:VERSION_BYTES]:
                 continue  # the client lacks the marked record, and its next read will fetch it
-            if mark.fingerprint or self._hand_out_first(marks, key, record):
+            if mark.version or self._hand_out_first(marks, key, record):
                 marked_indexes.append(index)
         return marked_indexes
 
@@ -184,7 +187,7 @@ class Grantor:
             self._revoke(marks, key, may_be_in_use=False)
             marks.popularity.count_write(key, self._now_ms(), was_marked=True)  # so that it is seldom tried again
             return False
-        mark.fingerprint = record[:FINGERPRINT_BYTES]
+        mark.version = record[:VERSION_BYTES]
         (mark.deadline_ms,) = deadline_of(record)
         mark.size_bytes = size_bytes
         self._marked_bytes += size_bytes

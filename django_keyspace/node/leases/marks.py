@@ -18,14 +18,14 @@ class Mark:
 
     Attributes:
         last_write: the number of the last write that was accepted before the mark was made.
-        fingerprint: the record's first bytes. It is empty until the mark is first handed out.
+        version: the record's first bytes. It is empty until the mark is first handed out.
         deadline_ms: the record's deadline; 0 for none.
         size_bytes: the size of the key and the record.
         is_used: whether a client has read the record since the marks were last aged.
     """
 
     last_write: int
-    fingerprint: bytes = b""
+    version: bytes = b""
     deadline_ms: int = 0
     size_bytes: int = 0
     is_used: bool = True
@@ -60,7 +60,7 @@ class Marks:
     def revoke(self, key: bytes, *, may_be_in_use: bool) -> Mark:
         """Remove a key's mark, and return it. If it was handed out, later grants list the key."""
         mark = self.by_key[key]
-        if mark.fingerprint:
+        if mark.version:
             self._revoked.append(key)
             self.position += 1
             if len(self._revoked) > 2 * REVOKED_KEPT:
