@@ -20,7 +20,7 @@ from django.utils.translation import override
 from django_keyspace._utils.quoting import shown
 from django_keyspace.exceptions import ConfigurationError, InvalidArgument
 from django_keyspace.kv.aggregates import Reduction
-from django_keyspace.kv.errors import ConstraintViolation
+from django_keyspace.kv.errors import CheckViolation
 from django_keyspace.kv.fields import FieldPlan
 from django_keyspace.kv.persistence.key_layout import Index
 from django_keyspace.kv.queries import functions
@@ -136,12 +136,13 @@ class ConditionalIndex(Index):
 class Check(Index):
     """A ``CheckConstraint``, as an index that has no entries."""
 
-    __slots__ = ("condition",)
+    __slots__ = ("_constraint_name", "condition")
 
     def __init__(self, prefix: str, condition: Condition, constraint_name: str) -> None:
         super().__init__(prefix, (), unique=False, qualifier=f"check {condition.digest}")
         self.condition = condition
         self.title = f"the constraint {constraint_name}"
+        self._constraint_name = constraint_name
 
     def entry(self, values: Mapping[str, Any], key_bytes: bytes) -> None:
         return None
@@ -153,11 +154,11 @@ class Check(Index):
         """Return whether the condition is false for an object. As in SQL, an unknown result passes."""
         return self.condition.evaluate(data) is False
 
-    def violation(self, label: str, data: Mapping[str, Any]) -> ConstraintViolation:
+    def violation(self, label: str, data: Mapping[str, Any]) -> CheckViolation:
         """Return the error for an object of the model ``label`` that violates the check."""
         values = ", ".join(f"{plan.name}={data[plan.name]!r:.80}" for plan in self.condition.plans)
-        first_field = self.condition.plans[0].name if self.condition.plans else ""
-        return ConstraintViolation(f"A {label} with {values} violates {self.title}. Choose other values.", first_field)
+        message = f"A {label} with {values} violates {self.title}. Choose other values."
+        return CheckViolation(message, self._constraint_name)
 
 
 class Constraint(NamedTuple):

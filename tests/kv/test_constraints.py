@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 from django import forms
+from django.contrib.admin import AdminSite
 from django.core.exceptions import ValidationError
 from django.core.management import CommandError, call_command
 from django.db import IntegrityError, models
@@ -155,6 +156,15 @@ def test_errors_name_the_constraint(orders_with: Define) -> None:
     assert (raised.value.fields, raised.value.constraint) == (("seat",), "one_buyer")
     with pytest.raises(IntegrityError, match="price=-1 violates the constraint no_debt"):
         orders.get().incr("price", -11)
+
+
+def test_ignoring_conflicts_hides_no_violation_of_a_check(orders_with: Define) -> None:
+    orders = orders_with(ONE_BUYER, NO_DEBT)
+    orders.create(seat=7)
+    for seat in (7, 9):  # as on PostgreSQL, the check comes before the search for duplicates
+        with pytest.raises(IntegrityError, match="no_debt"):
+            orders.bulk_create([orders.model(seat=8), orders.model(seat=seat, price=-1)], ignore_conflicts=True)
+    assert orders.count() == 1
 
 
 def test_queries_ignore_a_conditional_index(orders_with: Define) -> None:
@@ -320,3 +330,33 @@ def test_serializers_validate_unique_constraints(orders_with: Define) -> None:
     held = orders.create(status="held", price=1)
     assert list(errors(held, status="paid")) == ["non_field_errors"]
     assert errors(seat=9, status="held", price=1) == {"non_field_errors": ["Taken."]}
+
+
+def test_a_serializer_passes_on_the_violation_of_a_check(orders_with: Define) -> None:
+    serializers = pytest.importorskip("rest_framework.serializers")
+    meta = type("Meta", (), {"model": orders_with(NO_DEBT).model, "fields": ["price"]})
+    serializer = type("Serializer", (serializers.ModelSerializer,), {"Meta": meta})(data={"price": -1})
+    assert serializer.is_valid()
+    with pytest.raises(IntegrityError, match="no_debt"):
+        serializer.save()
+
+
+def test_the_admin_reports_a_check_that_no_form_has_validated(orders_with: Define, rf: Any) -> None:
+    orders = orders_with(NO_DEBT)
+    orders.create()
+    shown = []
+
+    class Admin(kv.ModelAdmin):
+        def has_view_or_change_permission(self, request: Any, obj: Any = None) -> bool:
+            return True
+
+        def get_changelist_instance(self, request: Any) -> Any:  # stands for an action
+            orders.update(price=-1)
+
+        def message_user(self, request: Any, message: Any, *args: Any, **kwargs: Any) -> None:
+            shown.append(message)
+
+    request = rf.post("/")
+    request._dont_enforce_csrf_checks = True
+    assert Admin(orders.model, AdminSite()).changelist_view(request).status_code == 302
+    assert shown == ["An object was not saved, because it violates the constraint no_debt."]

@@ -21,7 +21,7 @@ from django_keyspace.backend.direct_writes import TransactionGuard, is_guarded
 from django_keyspace.backend.sync_async.shielding import call_in_thread, run_to_completion
 from django_keyspace.client.timers import asleep
 from django_keyspace.exceptions import InvalidArgument, NotSupported, UnknownOutcome
-from django_keyspace.kv.errors import Conflict
+from django_keyspace.kv.errors import CheckViolation, Conflict, ConstraintViolation, DuplicateValue
 from django_keyspace.kv.persistence.indexed_writes import limited_attempts, pause_after_loss_s
 from django_keyspace.kv.persistence.rollbacks import warn_on_rollback
 from django_keyspace.kv.transactions.commit import Commit
@@ -32,6 +32,12 @@ from django_keyspace.operations import MODELS_BASE
 logger = logging.getLogger("django_keyspace.kv")
 
 Function = TypeVar("Function", bound=Callable[..., Any])
+
+_INTEGRITY_ERRORS: Final = (CheckViolation, ConstraintViolation, DuplicateValue)
+"""A rival can cause these halfway through a block: the seat was free when it was read, but its order exists by now.
+
+So a block that one of them ends verifies its reads, and raises Conflict instead if they are outdated.
+"""
 
 
 class _Outermost:
@@ -66,6 +72,8 @@ class _Outermost:
         self._close()
         if kind is not None:
             self.transaction.roll_back()
+            if isinstance(error, _INTEGRITY_ERRORS):
+                self.commit._run(self.commit.verify_reads())
             return
         announcements = list(self.transaction.announcements)  # a rollback empties the list
         try:
@@ -91,6 +99,8 @@ class _Outermost:
         self._close()
         if kind is not None:
             self.transaction.roll_back()
+            if isinstance(error, _INTEGRITY_ERRORS):
+                await self.commit._arun(self.commit.verify_reads())
             return
         await run_to_completion(self._acommit())
 

@@ -13,6 +13,7 @@ from django_keyspace.backend.sync_async.effects import EffectRunner
 from django_keyspace.kv.errors import Conflict
 from django_keyspace.kv.persistence.indexed_writes import limited_attempts, make_record
 from django_keyspace.kv.transactions.transaction import Transaction, planned_schema
+from django_keyspace.kv.transactions.view import Condition
 from django_keyspace.operations import Call, Expire, ops
 from django_keyspace.operations.steps import Steps, map_calls
 from django_keyspace.store.records.record import payload_of
@@ -57,7 +58,7 @@ class Commit(EffectRunner):
     def _send(self, key_conditions: list[Any], key_calls: list[Call]) -> Steps[tuple[bool, Any]]:
         transaction = self._transaction
         view = transaction.view
-        read_conditions = [(view.database, condition) for condition in view.conditions]
+        read_conditions = self._read_conditions()
         object_calls, sample_keys = view.final_calls()
         # All keys with one expiry share their new revision and deadline, so one of each is read back.
         calls = [*key_calls, *object_calls, ("get_many", view.database, list(sample_keys.values()))]
@@ -76,8 +77,24 @@ class Commit(EffectRunner):
         position = result - len(schema_conditions)
         if position >= len(read_conditions):
             return False, position - len(read_conditions)
-        _, (_, key, *_) = read_conditions[position]
-        raise self._conflict(f"Objects of {_model_prefix_in(key)} that the block had read have changed or expired")
+        raise self._outdated_read(read_conditions[position])
+
+    def verify_reads(self) -> Steps[None]:
+        """Raise Conflict if something that the block has read has changed. Writes nothing."""
+        read_conditions = self._read_conditions()
+        if not read_conditions:
+            return
+        are_current, position = yield from ops.atomic(read_conditions, [])
+        if not are_current:
+            raise self._outdated_read(read_conditions[position])
+
+    def _read_conditions(self) -> list[tuple[int, Condition]]:
+        view = self._transaction.view
+        return [(view.database, condition) for condition in view.conditions]
+
+    def _outdated_read(self, failed_condition: tuple[int, Condition]) -> Conflict:
+        _, (_, key, *_) = failed_condition
+        return self._conflict(f"Objects of {_model_prefix_in(key)} that the block had read have changed or expired")
 
     def _reread_schemas(self) -> Steps[None]:
         """Take over the current schemas. Raises Conflict unless the block's reads and writes still fit them."""

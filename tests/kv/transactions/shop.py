@@ -31,6 +31,15 @@ class Receipt(kv.Model):
         merge_saves = True
 
 
+class Stock(kv.Model):
+    left = models.IntegerField(default=1)
+    free = models.PositiveIntegerField(default=1)
+
+    class Meta:
+        app_label = "together"
+        constraints = [models.CheckConstraint(condition=models.Q(left__gte=0), name="some_left")]
+
+
 class Abort(Exception):
     pass
 

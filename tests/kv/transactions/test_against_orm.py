@@ -106,6 +106,11 @@ class Program:
         def new_objects() -> list[Any]:
             return [model(pk=pk, **values), model(pk=pk + 1, **other_values)]
 
+        def ignore_conflicts() -> int:
+            # SQLite would also skip an object that violates a check. Like PostgreSQL, a key-value model raises.
+            valid_objects = [model(pk=obj.pk, seat=obj.seat, code=obj.code, status=obj.status) for obj in new_objects()]
+            return len(objects.bulk_create(valid_objects, ignore_conflicts=True))
+
         def save(**arguments: object) -> None:
             if obj := objects.filter(pk=pk).first():
                 setattr(obj, field, values[field])
@@ -134,7 +139,7 @@ class Program:
             "get_or_create": lambda: objects.get_or_create(pk=pk, defaults=values)[1],
             "update_or_create": lambda: objects.update_or_create(pk=pk, defaults=values)[1],
             "bulk_create": lambda: len(objects.bulk_create(new_objects())),
-            "ignore conflicts": lambda: len(objects.bulk_create(new_objects(), ignore_conflicts=True)),
+            "ignore conflicts": ignore_conflicts,
             "bulk_update": lambda: objects.bulk_update(new_objects(), ["price"]),
             "update": lambda: matches.update(**change),
             "discount": lambda: matches.update(price=F("price") - 1),

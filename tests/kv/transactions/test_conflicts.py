@@ -8,13 +8,14 @@ from typing import Any
 
 import pytest
 from django.core.cache import cache
+from django.db import IntegrityError
 from django.db.models import Count, F, Max, Q, Sum
 
 from django_keyspace import kv
 from django_keyspace.exceptions import ConditionFailed, InvalidArgument, NotSupported
 from django_keyspace.kv.transactions import view
 from django_keyspace.store.records.key_limit import STORED_KEY_BYTES_MAX
-from tests.kv.transactions.shop import Receipt, Ticket, discarded, outside, receiving
+from tests.kv.transactions.shop import Receipt, Stock, Ticket, discarded, outside, receiving
 from tests.support.waiting import await_condition
 
 pytestmark = pytest.mark.usefixtures("alias")
@@ -219,6 +220,49 @@ def test_a_function_is_repeated_and_changes_everything_once(is_async: bool) -> N
     result = asyncio.run(kv.atomic(retry=True)(adiscount)()) if is_async else kv.atomic(retry=True)(discount)()
     assert (prices, result, tickets.get(pk=2).price) == ([10, 20, 30, 40], 39, 39)
     assert (cache.get("discounts"), receipt.views, receipt.refresh().views) == (1, 1, 1)
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize("rule", ["unique", "check", "positive"])
+def test_an_integrity_error_after_outdated_reads_is_a_conflict(rule: str, is_async: bool) -> None:
+    stocks: Any = Stock.objects
+    stocks.create()
+    take: Callable[[], object] = {
+        "unique": add(9),
+        "check": lambda: stocks.update(left=F("left") - 1),
+        "positive": lambda: stocks.update(free=F("free") - 1),
+    }[rule]
+
+    def sell(has_rival: bool) -> bool:
+        if tickets.get(pk=2).buyer == "eve":
+            return False
+        if has_rival:
+            outside(kv.atomic(lambda: sell(has_rival=False)))
+        change(2, buyer="eve")()
+        take()
+        return True
+
+    async def asell(has_rival: bool) -> bool:
+        return sell(has_rival)
+
+    def run(has_rival: bool) -> bool:
+        if is_async:
+            return asyncio.run(kv.atomic(retry=True)(asell)(has_rival))
+        return kv.atomic(retry=True)(sell)(has_rival)
+
+    assert run(has_rival=True) is False
+    change(2, buyer="ada")()
+    with pytest.raises(IntegrityError):  # no rival is to blame now
+        run(has_rival=False)
+    assert tickets.get(pk=2).buyer == "ada"
+
+
+def test_a_value_that_a_rival_takes_after_the_search_for_it_is_a_conflict() -> None:
+    with pytest.raises(kv.Conflict) as raised, kv.atomic():
+        assert not tickets.filter(buyer="eve").exists()
+        outside(add(9, code=9))
+        add(8, code=9)()
+    assert isinstance(raised.value.__context__, kv.DuplicateValue)
 
 
 def test_retries_end(monkeypatch: pytest.MonkeyPatch) -> None:
