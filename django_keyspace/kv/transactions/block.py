@@ -269,7 +269,7 @@ class AtomicBlock:
                 block = _make_block(self._alias, self._retry)
                 try:
                     with block:
-                        return function(*args, **kwargs)
+                        return _refuse_coroutine(function(*args, **kwargs))
                 except Conflict as error:
                     if not (self._retry and _has_lost(block, error)):
                         raise
@@ -289,6 +289,17 @@ class AtomicBlock:
                 await asleep(retries.pause_s())
 
         return cast(Function, functools.wraps(function)(acall if iscoroutinefunction(function) else call))
+
+
+def _refuse_coroutine(result: object) -> object:
+    """Return a sync function's result, unless it is work that would only begin after the block."""
+    if inspect.iscoroutine(result):
+        result.close()
+        raise NotSupported(
+            "A sync function with kv.atomic() has returned a coroutine, which would run after the block has ended. "
+            "Decorate the async function instead, such as a view's post() in place of its dispatch()."
+        )
+    return result
 
 
 def _pop_block() -> _Outermost | _Inner:

@@ -17,6 +17,8 @@ from django.core.cache import cache, caches
 from django.core.management import call_command
 from django.db import IntegrityError, models, transaction
 from django.db.models import F
+from django.utils.decorators import method_decorator
+from django.views import View
 
 from django_keyspace import kv, tags
 from django_keyspace.exceptions import ConditionFailed, InvalidArgument, MissingKey, NotSupported, UnknownOutcome
@@ -502,3 +504,15 @@ def test_a_forked_child_is_outside() -> None:
                 os._exit(0)
         os.waitpid(child, 0)
     assert (stored_pks(), cache.get("child")) == ([1], 1)
+
+
+def test_the_dispatch_of_an_async_view_cannot_be_decorated(rf: Any) -> None:
+    @method_decorator(kv.atomic(), name="dispatch")
+    class Sale(View):
+        async def post(self, request: Any) -> None:
+            await Receipt.objects.acreate()
+            raise Abort
+
+    with pytest.raises(NotSupported, match="has returned a coroutine"):
+        asyncio.run(Sale.as_view()(rf.post("/")))  # type: ignore[arg-type]
+    assert not Receipt.objects.exists()
