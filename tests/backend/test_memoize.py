@@ -311,6 +311,34 @@ def test_a_result_follows_the_fields_of_its_argument(
     assert [function.invalidate(old), function(new)] == [True, 5]
 
 
+@pytest.mark.parametrize("serializer", ["pickle", "json", "raw"])
+@pytest.mark.parametrize("result", [b"\x89PNG\n\xff", b"", 'a "p\xe9ar"\n', 3, 3.0, True], ids=ascii)
+def test_a_plain_result_for_an_object_needs_no_serializer(
+    product_model: Any, settings: Any, store_folder: Path, serializer: str, result: object
+) -> None:
+    options = {"serializer": serializer}
+    settings.CACHES = {"default": {"BACKEND": OURS, "LOCATION": str(store_folder), "OPTIONS": options}}
+    computed_prices = []
+
+    @cache.memoize(prefix="label")
+    def label(item: Any) -> object:
+        computed_prices.append(item.price)
+        return result
+
+    for price in (3, 3, 4):
+        returned = label(product_model(pk=1, price=price))
+        assert (type(returned), returned) == (type(result), result)
+    assert computed_prices == [3, 4]
+
+
+@pytest.mark.parametrize("value", ["text", "7", b"bytes", b"\xff\n", 7, [1, 2]], ids=ascii)
+def test_another_value_under_the_key_of_an_object_is_replaced(product_model: Any, value: object) -> None:
+    function = counter()
+    item = product_model(pk=1, price=3)
+    cache.set(function.cache_key(item), value)
+    assert [function(item), function(item)] == [1, 1]
+
+
 async def test_objects_in_containers_and_of_coroutines_count_too(product_model: Any) -> None:
     @cache.memoize(prefix="total")
     async def total(basket: dict[str, list[Any]]) -> int:

@@ -1,7 +1,11 @@
-"""Digests of the field values of the model instances among a memoized function's arguments."""
+"""Digests of the field values of the model instances among a memoized function's arguments.
+
+An *entry* is what such a call stores: these digests, and its result.
+"""
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterable, Iterator
 from decimal import Decimal
 from hashlib import blake2b
@@ -48,9 +52,32 @@ def digests_of(instances: Iterable[Any]) -> Digests:
     return {name: _digest(texts) for name, texts in texts_by_object.items()}
 
 
-def are_compatible(stored: Digests, current: Digests) -> bool:
-    """Return whether no object has changed. Calls with different objects share a result only if ``key=`` says so."""
-    return all(stored.get(name, digest) == digest for name, digest in current.items())
+def make_entry(digests: Digests, result: object) -> object:
+    """Return the entry for a result. If the result needs no serializer, neither does its entry: not all take bytes or lists."""
+    if type(result) is bytes:
+        return json.dumps(digests).encode() + b"\n" + result
+    if type(result) in (str, int, float, bool):
+        return json.dumps([digests, result], ensure_ascii=False)
+    return [digests, result]
+
+
+def fitting_result(entry: Any, digests: Digests, default: object) -> Any:
+    """Return an entry's result, or ``default`` if one of its objects has changed.
+
+    Calls with different objects share a result only if ``key=`` says so.
+    """
+    try:
+        if isinstance(entry, bytes):
+            header, _, payload = entry.partition(b"\n")
+            entry = [json.loads(header), payload]
+        elif isinstance(entry, str):
+            entry = json.loads(entry)
+    except ValueError:  # the site has stored something else under cache_key()
+        return default
+    match entry:
+        case [dict(stored), result] if all(stored.get(name, digest) == digest for name, digest in digests.items()):
+            return result
+    return default
 
 
 def _comparable_value(instance: Any, field: Any) -> object:
