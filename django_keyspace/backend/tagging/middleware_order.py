@@ -10,14 +10,12 @@ from django.utils.module_loading import import_string
 
 TAG_MIDDLEWARE: Final = "django_keyspace.tags.TagMiddleware"
 REMEDY: Final = f"Put {TAG_MIDDLEWARE!r} first in MIDDLEWARE."
-_CACHE_MIDDLEWARE: Final = (
-    "django.middleware.cache.UpdateCacheMiddleware",
-    "django.middleware.cache.FetchFromCacheMiddleware",
-)
+_CACHE_MIDDLEWARE: Final = (".UpdateCacheMiddleware", ".FetchFromCacheMiddleware")
+"""The names of Django's classes. Packages such as wagtail-cache imitate them, without inheriting from them."""
 
 
 class Placement(NamedTuple):
-    """Whether ``MIDDLEWARE`` has ``TagMiddleware``, and which of Django's cache middleware precedes it."""
+    """Whether ``MIDDLEWARE`` has ``TagMiddleware``, and which cache middleware precedes it."""
 
     is_present: bool
     preceding: tuple[str, ...] = ()
@@ -47,7 +45,7 @@ def _placement_in(paths: tuple[str, ...]) -> Placement:
         class_paths = _class_paths(path)
         if TAG_MIDDLEWARE in class_paths:
             return Placement(True, tuple(preceding))
-        if not class_paths.isdisjoint(_CACHE_MIDDLEWARE):
+        if any(class_path.endswith(_CACHE_MIDDLEWARE) for class_path in class_paths):
             preceding.append(path)
     return Placement(False)
 

@@ -172,6 +172,18 @@ def test_the_check_finds_a_missing_or_late_middleware(settings: Any) -> None:
         assert [message.id.removeprefix("keyspace.") for message in check_tag_middleware()] == expected
 
 
+class UpdateCacheMiddleware:
+    """Like that of wagtail-cache, it stores pages under Django's keys without inheriting from Django's class."""
+
+
+def test_the_cache_middleware_of_another_package_counts_too(settings: Any) -> None:
+    page_cache = f"{__name__}.UpdateCacheMiddleware"
+    settings.MIDDLEWARE = [page_cache, MIDDLEWARE]
+    assert [message.id for message in check_tag_middleware()] == ["keyspace.W013"]
+    settings.MIDDLEWARE = [MIDDLEWARE, page_cache]
+    assert check_tag_middleware() == []
+
+
 @pytest.mark.slow
 @pytest.mark.node
 @pytest.mark.parametrize("location", ["embedded"], indirect=True)
