@@ -232,6 +232,26 @@ def test_the_redis_client_of_a_cache_syncs_its_commands_and_scripts(site: Site) 
     assert "script" in site.keys_after_a_power_cut()
 
 
+@pytest.mark.parametrize(("site", "is_transaction"), [("folder", False), ("folder", True), ("node", True)], indirect=["site"])
+def test_a_pipeline_of_the_redis_client_shares_a_sync(site: Site, is_transaction: bool) -> None:
+    client = DjangoRedisCache(site.location, {}).client.get_client()
+    client.set("first", 1)
+    keys = [f"visits:{number}" for number in range(50)]
+
+    def count_visits() -> list[int]:
+        pipeline = client.pipeline(transaction=is_transaction)
+        for key in keys:
+            pipeline.incr(key).expire(key, 3600).get(key)
+        return pipeline.execute()
+
+    syncs = site.data_syncs()
+    assert count_visits() == [1, True, b"1"] * len(keys)
+    assert site.data_syncs() - syncs < 10  # the upkeep may sync too
+    assert set(keys) <= site.keys_after_a_power_cut()
+    with site.disk.suffering("fail"), pytest.raises(redis.RedisError, match="applied"):
+        count_visits()
+
+
 def test_a_delete_that_finds_nothing_vouches_for_the_earlier_one(site: Site) -> None:
     site.tycoon().set("session", "1")
     site.alias(durability="interval").delete("session")
