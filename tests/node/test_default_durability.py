@@ -11,6 +11,7 @@ import itertools
 import shutil
 import socket
 import struct
+import subprocess
 import sys
 import threading
 import uuid
@@ -232,7 +233,9 @@ def test_the_redis_client_of_a_cache_syncs_its_commands_and_scripts(site: Site) 
     assert "script" in site.keys_after_a_power_cut()
 
 
-@pytest.mark.parametrize(("site", "is_transaction"), [("folder", False), ("folder", True), ("node", True)], indirect=["site"])
+@pytest.mark.parametrize(
+    ("site", "is_transaction"), [("folder", False), ("folder", True), ("node", True)], indirect=["site"]
+)
 def test_a_pipeline_of_the_redis_client_shares_a_sync(site: Site, is_transaction: bool) -> None:
     client = DjangoRedisCache(site.location, {}).client.get_client()
     client.set("first", 1)
@@ -304,6 +307,61 @@ def test_a_write_raises_while_syncs_fail_and_is_safe_again_afterwards(site: Site
         assert "before" in site.keys_after_a_power_cut(with_failure_noted=True)
     records.set("after", 1)
     assert {"before", "after"} <= site.keys_after_a_power_cut()
+
+
+def test_an_async_write_needs_no_thread_of_the_loops_executor(site: Site) -> None:
+    records = site.alias(evictable=False)
+
+    async def write_while_it_is_busy() -> None:
+        loop = asyncio.get_running_loop()
+        loop.set_default_executor(ThreadPoolExecutor(1))
+        # This is what async_to_sync() does inside sync_to_async(thread_sensitive=False).
+        await asyncio.to_thread(lambda: asyncio.run_coroutine_threadsafe(records.aset("key", 1), loop).result(WAIT_S))
+
+    asyncio.run(write_while_it_is_busy())
+    assert "key" in site.keys_after_a_power_cut()
+
+
+def test_an_async_write_returns_after_the_main_thread_has_ended(store_folder: Path) -> None:
+    program = f"""
+import asyncio, atexit, threading
+from django.conf import settings
+settings.configure(SECRET_KEY="k" * 50)
+from django_keyspace.backend import KeyspaceCache
+
+records = KeyspaceCache({str(store_folder)!r}, {{"OPTIONS": {{"evictable": False}}}})
+asyncio.run(records.aset("first", 1))
+
+def write_late():
+    threading.main_thread().join()
+    print(asyncio.run(records.aincr("first")))
+
+threading.Thread(target=write_late).start()
+atexit.register(lambda: print(asyncio.run(records.aincr("first"))))
+"""
+    finished = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=WAIT_S)
+    assert finished.stdout.split() == ["2", "3"], finished.stderr
+
+
+def test_async_writes_that_arrive_during_a_sync_share_the_next_one(site: Site) -> None:
+    records = site.alias(evictable=False)
+    records.set("first", 1)
+    keys = [f"key:{number}" for number in range(30)]
+
+    async def write_one_by_one() -> None:
+        writes = []
+        with site.disk.suffering("stall"):
+            for key in keys:
+                writes.append(asyncio.ensure_future(records.aset(key, 1)))
+                while not await records.ahas_key(key):
+                    await asyncio.sleep(0.001)
+            assert not any(write.done() for write in writes)
+        await asyncio.gather(*writes)
+
+    syncs = site.data_syncs()
+    asyncio.run(write_one_by_one())
+    assert site.data_syncs() - syncs < 6  # the upkeep may sync too
+    assert set(keys) <= site.keys_after_a_power_cut()
 
 
 def test_the_first_write_to_a_deleted_durable_folder_raises(store_folder: Path) -> None:
