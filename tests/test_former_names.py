@@ -52,7 +52,6 @@ def test_both_names_give_the_same_module(name: str) -> None:
         "scans.ListingMethods",
         "scripts.ScriptMethods",
         "single_flight.FlightMethods",
-        "twin_signatures.TwinSignatures",
     ],
 )
 def test_a_former_base_of_the_cache_is_found_where_it_was(path: str) -> None:

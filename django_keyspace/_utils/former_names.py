@@ -112,7 +112,6 @@ MODULES: Final = {
     "backend.sessions": "client.deduplication",
     "backend.slow_streaks": "backend.outages.slow_streaks",
     "backend.transport": "client.remote",
-    "backend.twin_signatures": "backend.sync_async.twin_signatures",
     "backend.waiting": "backend.locks",
     "check_settings": "checks.settings",
     "checksum": "_utils.checksum",

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from typing import Any, Final
@@ -100,13 +100,10 @@ def is_guarded(cache: object) -> bool:
     return any(guard.covers(cache) for guard in write_guards())
 
 
-def refusing_writes(
-    cache: object, name: str, steps: Steps[R], args: Sequence[Any], kwargs: Mapping[str, Any]
-) -> Steps[R]:
+def refusing_writes(cache: object, name: str, steps: Steps[R], key: object = None) -> Steps[R]:
     """Return the steps of a call of the method ``name``. Inside an atomic block, they raise before their first write."""
-    if not is_guarded(cache):
+    if not write_guards() or not is_guarded(cache):
         return steps
-    key = args[0] if args else kwargs.get("key")
     if name == "load_script" or inherits_tags(key) or is_page_key(key) or is_session_key(key):
         return steps
 

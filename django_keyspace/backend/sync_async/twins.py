@@ -2,10 +2,10 @@
 
 ::
 
-    def _touch(self, key, timeout=DEFAULT_TIMEOUT, version=None):
-        return (yield from ops.touch(self._database, self._key(key, version), self._expire(timeout)))
+    def _persist(self, key, version=None):
+        return (yield from ops.touch(self._database, self._key(key, version), self._expire(None)))
 
-    touch, atouch = twins(_touch)
+    persist, apersist = twins(_persist)
 
 Such a generator is called *steps*: it yields operations and receives their results. The sync method runs the operations in the
 calling thread, the async one on the running loop. See ``operations/steps.py``.
@@ -49,7 +49,8 @@ def twins(
     public_name = _PUBLIC_NAMES.get(name, name)
 
     def guarded_steps(self: Self_, /, *args: P.args, **kwargs: P.kwargs) -> Steps[R]:
-        return refusing_writes(self, public_name, steps(self, *args, **kwargs), args, kwargs)
+        key = args[0] if args else kwargs.get("key")
+        return refusing_writes(self, public_name, steps(self, *args, **kwargs), key)
 
     def method(self: Self_, /, *args: P.args, **kwargs: P.kwargs) -> R:
         make_steps = guarded_steps if write_guards() else steps
@@ -62,13 +63,35 @@ def twins(
         except CannotSerialize as error:
             if not needs_thread(error):
                 raise
-        # Pickling the value queried the database (a lazy queryset), which is not allowed on an event loop's thread.
-        # Values are encoded before the first operation, so nothing was sent yet: run that part again in a thread.
-        new_steps = make_steps(self, *args, **kwargs)
-        return await self._arun_from(await sync_to_async(next)(new_steps), new_steps)
+        return await _encode_in_thread(self, make_steps(self, *args, **kwargs))
 
     describe_twins(steps, name, method, amethod)
     return method, amethod
+
+
+async def arun_encoding(owner: Steppable, make_steps: Callable[[], Steps[R]]) -> R:
+    """Run steps that encode values, on the running loop. They are made a second time if the encoding needs a thread."""
+    try:
+        return await owner._arun(make_steps())
+    except CannotSerialize as error:
+        if not needs_thread(error):
+            raise
+    return await _encode_in_thread(owner, make_steps())
+
+
+async def _encode_in_thread(owner: Steppable, steps: Steps[R]) -> R:
+    """Run steps in a thread up to their first operation, and the rest on the running loop.
+
+    Pickling a value may query the database (a lazy queryset), which is not allowed on an event loop's thread. Values are
+    encoded before the first operation, so an attempt that failed for this reason has sent nothing.
+    """
+    return await owner._arun_from(await sync_to_async(next)(steps), steps)
+
+
+def named_like_method(steps: Callable[P, R]) -> Callable[P, R]:
+    """Make the ``TypeError`` for a wrong argument of ``block.touch()`` name ``touch``, though a block calls ``_touch``."""
+    steps.__qualname__ = steps.__name__.removeprefix("_")
+    return steps
 
 
 def describe_twins(steps: Callable[..., Any], name: str, method: Any, amethod: Any) -> None:
