@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from django.contrib import admin
+from django.forms import ModelForm
 from django.http import HttpRequest
 
 from django_keyspace import kv
+from reader import visitors
 from reader.models import Bookmark
 
 
@@ -20,6 +22,17 @@ class BookmarkAdmin(kv.ModelAdmin):
     date_hierarchy = "saved_at"
     show_facets = admin.ShowFacets.ALWAYS
     actions = ["mark_read"]
+
+    class Media:
+        """Makes a double click on Save count once."""
+
+        js = ["single_click.js"]
+
+    def save_model(self, request: HttpRequest, obj: Bookmark, form: ModelForm, change: bool) -> None:
+        """Give a new bookmark to whoever adds it."""
+        if not change:
+            obj.visitor = visitors.get_or_create_token(request)
+        super().save_model(request, obj, form, change)
 
     @admin.action(description="Mark as read", permissions=["change"])
     def mark_read(self, request: HttpRequest, queryset: kv.QuerySet[Bookmark]) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import importlib.metadata
 import importlib.util
+import os
 import pkgutil
 import pydoc
 import re
@@ -37,6 +38,8 @@ NOT_SHOWN_TOP = frozenset(
     | {"test", "tests", "conftest", "setup", "manage"}
 )
 NOT_SHOWN_PART = frozenset({"tests", "idle_test", "conftest"})
+ALIASES = {"os.path": os.path.__name__, "collections.abc": "_collections_abc"}
+"""Names that can be imported although no file has them, each with the module that it stands for."""
 THIS_PYTHON = f"Python {sys.version_info.major}.{sys.version_info.minor}"
 THIS_PROJECT = "django_keyspace"
 
@@ -63,6 +66,8 @@ def find_module(name: str) -> ModuleSpec | None:
     """Return the spec of a module that may be shown, or None. Imports nothing, not even the parent packages."""
     if not name_is_allowed(name):
         return None
+    if name in ALIASES:
+        return _find_top(ALIASES[name])
     top, *rest = name.split(".")
     spec = _find_top(top)
     for position in range(1, len(rest) + 1):
@@ -86,7 +91,10 @@ def all_modules() -> list[Module]:
 
 
 def search(modules: list[Module], text: str) -> list[Module]:
-    """Return the modules whose name or synopsis holds ``text``, names that start with it first."""
+    """Return the modules whose name or synopsis holds ``text``, names that start with it first.
+
+    ``modules`` are top-level ones. A module inside a package is found by its full name, and comes before them.
+    """
     wanted = text.casefold()
 
     def rank(module: Module) -> tuple[bool, bool, str]:
@@ -94,7 +102,7 @@ def search(modules: list[Module], text: str) -> list[Module]:
         return not name.startswith(wanted), wanted not in name, name
 
     hits = [module for module in modules if wanted in f"{module.name}\n{module.synopsis}".casefold()]
-    return sorted(hits, key=rank)
+    return [*_inner_module(text), *sorted(hits, key=rank)]
 
 
 def grouped(modules: list[Module]) -> list[tuple[str, list[Module]]]:
@@ -103,6 +111,16 @@ def grouped(modules: list[Module]) -> list[tuple[str, list[Module]]]:
     for module in modules:
         groups.setdefault(module.group, []).append(module)
     return [(group, members) for group, members in groups.items() if members]
+
+
+def _inner_module(text: str) -> list[Module]:
+    """Return the module with this dotted name, as typed or in lowercase, or nothing."""
+    if "." not in text:
+        return []
+    for name in (text, text.lower()):
+        if spec := find_module(name):
+            return [Module(name=name, synopsis=_synopsis(spec), group="", origin="")]
+    return []
 
 
 def _scan() -> list[Module]:

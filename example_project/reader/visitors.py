@@ -20,10 +20,16 @@ def get_token(request: HttpRequest) -> str | None:
     return token
 
 
+def get_or_create_token(request: HttpRequest) -> str:
+    """Return the visitor's token. A session that has none gets one."""
+    token: str = request.session.setdefault("visitor", secrets.token_hex(TOKEN_LENGTH // 2))
+    return token
+
+
 def record_visit(request: HttpRequest, reads: int = 0) -> Visitor:
     """Create or update the visitor, adding ``reads`` to their total."""
     now = timezone.now()
-    token = request.session.setdefault("visitor", secrets.token_hex(TOKEN_LENGTH // 2))
+    token = get_or_create_token(request)
     visitor, is_new = Visitor.objects.get_or_create(token=token, defaults={"last_seen": now, "reads": reads})
     if not is_new:
         # F() adds atomically, so concurrent requests lose no count. The timeout restarts.

@@ -28,7 +28,7 @@ def test_installed_modules_are_found(site, name):
         "lib2to3.tests",
         "json.__main__",
         "_thread",
-        "os.path",
+        "os.getcwd",
         "json.nonsense",
         "nonsense",
         "reader.views",

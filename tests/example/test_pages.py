@@ -176,7 +176,7 @@ def test_every_page_is_well_formed_and_self_contained(browser, path):
     assert balance.open == []
     assert len(balance.ids) == len(set(balance.ids))
     assert re.findall(r'<link[^>]* href="([^"]+)"', page) == ["/static/icon.svg", "/static/reader.css"]
-    assert page.count("<script") == page.count('<script src="/static/complete.js"')
+    assert page.count("<script") == len(re.findall(r'<script src="/static/(?:complete|single_click)\.js"', page))
     assert " style=" not in page
     assert page.count("<h1") == 1
     assert '<html lang="en">' in page
@@ -202,3 +202,13 @@ def test_cache_and_status_show_the_same_figures(browser):
     page, tiles = browser.get("/cache/").text, browser.get("/status/data/").json()["tiles"]
     assert f"<dt>Records</dt><dd>{tiles['Records']}<" in page
     assert f"{tiles['Size']} <small>of {tiles['Size limit']}<" in page
+
+
+@pytest.mark.parametrize("name", ["os.path", "collections.abc", "unittest.mock", "xml.etree.ElementTree", "django.db"])
+def test_a_search_for_a_dotted_name_finds_that_module_first(browser, name):
+    found = re.findall(r'<li><a href="/module/([\w.]+)/">', text_of(browser.get("/", {"q": name})))
+    assert found[:1] == [name]
+
+
+def test_a_module_that_is_another_name_for_one_has_a_page(browser):
+    assert "abspath" in text_of(browser.get("/module/os.path/"))

@@ -114,7 +114,7 @@ def test_page_is_well_formed_and_has_the_elements_its_script_needs(switched):
     # The forms of all nodes have the same hidden fields, but no ids.
     assert len(balance.ids) == len(set(balance.ids))
     assert re.findall(r'<script src="([^"]+)" defer></script>', page) == ["/static/status.js"]
-    assert page.count("<script") == 1
+    assert page.count("<script") == 1 + page.count('<script src="/static/single_click.js"')
     assert response["Content-Security-Policy"].endswith("script-src 'self'; connect-src 'self'")
     script = SCRIPT.read_text()
     assert set(re.findall(r'byId\("([\w-]+)"\)', script)) <= set(balance.ids)

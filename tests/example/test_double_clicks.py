@@ -1,0 +1,83 @@
+"""A double click on one of the example site's buttons counts once, in a real browser."""
+
+from __future__ import annotations
+
+import shutil
+import threading
+
+import pytest
+from django.core.handlers.wsgi import WSGIHandler
+from django.core.servers.basehttp import ThreadedWSGIServer, WSGIRequestHandler
+
+pytest.importorskip("selenium", reason="needs the test extra")
+
+from selenium.webdriver.support.ui import WebDriverWait
+
+from tests.example.test_admin import address, chrome  # noqa: F401
+from tests.example.test_status import nodes, switched  # noqa: F401
+
+# ruff: noqa: F811 - the tests ask for the imported fixtures
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(not shutil.which("chromedriver"), reason="needs chromedriver")]
+
+COUNT_SUBMISSIONS = """
+window.submissions = 0;
+addEventListener("submit", (event) => { event.preventDefault(); window.submissions += 1; });
+"""
+"""Keeps the page open, as a slow answer would."""
+
+
+@pytest.fixture
+def site_url(site):
+    site.ALLOWED_HOSTS = ["127.0.0.1"]
+    with ThreadedWSGIServer(("127.0.0.1", 0), WSGIRequestHandler) as server:
+        server.set_app(WSGIHandler())
+        thread = threading.Thread(target=server.serve_forever)
+        thread.start()
+        yield f"http://127.0.0.1:{server.server_port}/"
+        server.shutdown()
+        thread.join()
+
+
+def click(chrome, button, count: int) -> None:
+    """Press the mouse on a button. ``count`` is 2 for the second half of a double click."""
+    script = "arguments[0].scrollIntoView({block: 'center'}); return arguments[0].getBoundingClientRect()"
+    box = chrome.execute_script(script, button)
+    place = {"x": box["x"] + box["width"] / 2, "y": box["y"] + box["height"] / 2}
+    for kind in ("mousePressed", "mouseReleased"):
+        chrome.execute_cdp_cmd(
+            "Input.dispatchMouseEvent", {"type": kind, "button": "left", "clickCount": count, **place}
+        )
+
+
+def submissions_of_a_double_click(chrome, button) -> int:
+    chrome.execute_script(COUNT_SUBMISSIONS)
+    click(chrome, button, 1)
+    click(chrome, button, 2)
+    return chrome.execute_script("return window.submissions")
+
+
+def test_kill_stops_one_node_even_if_the_rows_move(switched, site_url, chrome):
+    chrome.get(f"{site_url}status/")
+    first, second, _ = chrome.find_elements("css selector", "td.switch button")
+    wait = WebDriverWait(chrome, 60, 0.05)
+    click(chrome, second, 1)
+    wait.until(lambda _: switched["n2"].done)
+    # The report of the missing node pushes the table down, so the row above is now under the mouse.
+    click(chrome, first, 2)
+    wait.until_not(lambda _: chrome.find_elements("css selector", "[aria-busy]"))
+    assert [node.done for node in switched.values()] == [[], ["killed"], []]
+
+
+def test_save_sends_its_form_once(site_url, chrome):
+    for path in ("bookmarks/new/?module=json", "module/json/tip/"):
+        chrome.get(site_url + path)
+        assert submissions_of_a_double_click(chrome, chrome.find_element("css selector", ".actions button")) == 1
+
+
+def test_save_in_the_admin_sends_its_form_once(address, chrome):
+    chrome.get(f"{address}admin/reader/bookmark/add/")
+    chrome.find_element("name", "username").send_keys("ada")
+    chrome.find_element("name", "password").send_keys("only for this test\n")
+    save = WebDriverWait(chrome, 60, 0.05).until(lambda _: chrome.find_element("name", "_save"))
+    assert submissions_of_a_double_click(chrome, save) == 1
