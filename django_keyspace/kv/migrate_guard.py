@@ -43,6 +43,7 @@ def unsafe_changes() -> Iterator[str]:
                 yield unclaimed.refusal(meta)
             if has_store(configs[meta.using]):
                 yield from _unenforced_indexes(model)
+                _record_field_rules(model)
         except ModelChanged as error:
             yield str(error)
         except KeyspaceError:
@@ -65,3 +66,16 @@ def _unenforced_indexes(model: Any) -> Iterator[str]:
                 f"{label} does not enforce yet {rule}. Once no process writes with the former class, run "
                 f"manage.py keyspace_reindex {label}."
             )
+
+
+def _record_field_rules(model: Any) -> None:
+    """Record that a model with custom fields has nothing to convert, as when it is empty at present.
+
+    Otherwise the next write of a worker of release 0.18.0 would stop the model, although ``migrate`` has passed.
+    """
+    storage = model._storage()
+    if not storage.schema.rules.plans:
+        return
+    records, _ = storage._run(storage.schema.read())
+    if any(records):  # a model that was never written must stay so: see hidden_objects()
+        storage._run(storage.schema.rules.store_if_missing())

@@ -108,8 +108,9 @@ class FieldRules:
         label = self._meta.label
         names = ", ".join(plan.name for plan in self.plans)
         return ModelChanged(
-            f"{label} has values of custom fields ({names}) that were not stored by the ORM's rules, as by release 0.18.0 "
-            f"or earlier. Stop the workers of such releases, and run manage.py keyspace_reindex {label}."
+            f"{label} has values of custom fields ({names}) that may not follow the ORM's rules, as those of release "
+            f"0.18.0 or earlier. Run manage.py keyspace_reindex {label}, first with --dry-run, which says whether the "
+            "workers of such releases must be stopped."
         )
 
     def store_if_missing(self) -> Steps[None]:

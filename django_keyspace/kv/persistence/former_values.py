@@ -17,12 +17,14 @@ from typing import Any, Final, NamedTuple
 
 import msgpack
 from django.db import models
+from django.db.models.base import ModelState
 
 from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.backend.values.codec import dump_pickle
 from django_keyspace.kv.errors import ModelChanged
 from django_keyspace.kv.field_hooks import overrides
 from django_keyspace.kv.fields import OrmFieldPlan, plain_form, typed
+from django_keyspace.kv.loading import has_setter
 from django_keyspace.kv.queries.terms import Json
 
 _FAILED: Final = object()
@@ -72,7 +74,7 @@ def conversion_of(plan: OrmFieldPlan, stored: object, is_oldest_key: bool = Fals
             _was_never_adapted(plan, value) or _predates_adapting(plan, value, stored, is_oldest_key)
         ):
             return Conversion(saved, is_lossy=not _are_equal(plan.loaded(saved), value))
-    if not _are_equal(_attempt(plan.loaded, stored), value):
+    if not _loads_as(plan, stored, value):
         raise ModelChanged(
             f"{plan.label} would no longer load its values as it did. Give {type(plan.field).__name__} a "
             "from_db_value() that takes what the ORM passes: loading does not call to_python()."
@@ -107,6 +109,26 @@ def _former_value(plan: OrmFieldPlan, stored: object) -> Any:
         if value is not _FAILED and _was_never_adapted(plan, value):
             return value
     return plan.loaded(stored)
+
+
+def _loads_as(plan: OrmFieldPlan, stored: object, value: object) -> bool:
+    """Return True if loading gives an object the attribute that ``value`` would. A descriptor may do the conversion."""
+    loaded = _attempt(plan.loaded, stored)
+    if _are_equal(loaded, value):
+        return True
+    model: Any = plan.field.model
+    if loaded is _FAILED or model._meta.plain_loading or not has_setter(model, plan.attname):
+        return False
+    attribute = _attempt(_as_attribute, model, plan.attname, loaded)
+    return attribute is not _FAILED and _are_equal(attribute, _attempt(_as_attribute, model, plan.attname, value))
+
+
+def _as_attribute(model: Any, name: str, value: object) -> Any:
+    """Return what a blank object has under a name, once a value has been assigned to it."""
+    blank = model.__new__(model)
+    vars(blank)["_state"] = ModelState()
+    setattr(blank, name, value)
+    return getattr(blank, name)
 
 
 def _prepares_to(plan: OrmFieldPlan, value: object, stored: object) -> bool:

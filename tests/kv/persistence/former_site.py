@@ -12,6 +12,7 @@ from typing import Any
 import django
 from django.conf import settings
 from django.db import models
+from django.db.models.query_utils import DeferredAttribute
 
 DAYS = [datetime.date(1990, 1, 2), datetime.date(1985, 6, 7), datetime.date(2001, 2, 3)]
 _NONCES = itertools.count()
@@ -37,6 +38,17 @@ class Words(models.TextField):
 class LoadedWords(Words):
     def from_db_value(self, value: Any, expression: Any, connection: Any) -> Any:
         return self.to_python(value)
+
+
+class Parser(DeferredAttribute):
+    def __set__(self, instance: Any, value: Any) -> None:
+        vars(instance)[self.field.attname] = self.field.to_python(value)
+
+
+class AssignedWords(Words):
+    """Needs no ``from_db_value`` in the ORM, like the ``CountryField(multiple=True)`` of django-countries."""
+
+    descriptor_class = Parser
 
 
 class Packed(models.UUIDField):
@@ -78,6 +90,7 @@ VALUES = {
     DigestText: ["a", "b", "c"],
     StoredSeconds: [datetime.timedelta(seconds=number) for number in (90, 5, 7)],
     Words: [["a", "b"], ["c"], ["d"]],
+    AssignedWords: [["a", "b"], ["c"], ["d"]],
     Packed: IDS,
     TextUUID: IDS,
     Encrypted: ["ab", "cd", "ef"],

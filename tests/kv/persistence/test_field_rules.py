@@ -61,6 +61,7 @@ def complaint() -> str:
         (site.DigestDate, site.DigestDate, ["--narrow", "x"]),
         (site.DigestText, site.DigestText, []),
         (site.Words, site.LoadedWords, []),
+        (site.AssignedWords, site.AssignedWords, []),
         (site.Packed, site.LoadedPacked, []),
         (site.TextUUID, site.TextUUID, []),
     ],
@@ -109,6 +110,31 @@ def test_old_workers_may_go_on_if_no_value_changes(old_worker: Worker) -> None:
     assert [item.x for item in items.all()] == ["gh", "cd", "ef"]
 
 
+def test_a_descriptor_is_no_help_if_loading_skips_it(old_worker: Worker) -> None:
+    store_two(old_worker, site.AssignedWords, "null", "plain_loading=True")
+    site.define(site.AssignedWords, "null", plain_loading=True)
+    assert "from_db_value()" in complaint()
+
+
+def test_a_model_that_was_empty_during_migrate_accepts_the_writes_of_old_workers(old_worker: Worker) -> None:
+    old_worker("define(Encrypted, 'null').objects.create(x='ab').delete()")
+    site.define(site.Encrypted, "null")
+    assert not list(unsafe_changes())
+    store_two(old_worker, site.Encrypted, "null")
+    assert [item.x for item in site.define(site.Encrypted, "null").objects.all()] == ["ab", "cd"]
+
+
+@pytest.mark.parametrize(
+    ("field", "verdict"), [(site.Encrypted, "can keep running"), (site.LoadedPacked, "must be stopped")]
+)
+def test_the_command_says_whether_old_workers_may_go_on(old_worker: Worker, field: type, verdict: str) -> None:
+    store_two(old_worker, site.Packed if field is site.LoadedPacked else field, "null")
+    site.define(field, "null")
+    assert verdict in run("--dry-run")
+    assert verdict in run()
+    assert "0.18.0" not in run()
+
+
 def test_later_writes_of_old_workers_are_refused_and_converted_once(old_worker: Worker) -> None:
     store_two(old_worker, site.DigestDate, "db_index")
     items = site.define(site.DigestDate, "db_index").objects
@@ -119,7 +145,7 @@ def test_later_writes_of_old_workers_are_refused_and_converted_once(old_worker: 
         "items.create(x=DAYS[2]); items.filter(pk=1).update(n=1); items.filter(pk=2).update(x=DAYS[2])"
     )
     for read in (lambda: items.get(pk=2), items.count):
-        with pytest.raises(kv.ModelChanged, match="Stop the workers"):
+        with pytest.raises(kv.ModelChanged, match="keyspace_reindex"):
             read()
     run("--narrow", "x")
     assert [[item.pk for item in items.filter(x=day)] for day in site.DAYS] == [[1], [3], [2, 4]]
