@@ -244,7 +244,7 @@ def test_members_get_past_unions_that_an_earlier_release_logged(
             assert await_found(lambda node=node: "store-2 is open" in node.errors() or None, 300)
             await_caught_up(cluster, node.node_id)
             assert "a copy of the store" in node.errors()
-        assert await_found(lambda: len(digests(cluster)) == 1 or None)
         restart(cluster, "n1", OURS)
+        assert await_found(lambda: len(digests(cluster)) == 1 or None)
         assert ask(cluster, "prune", 0, samples.PREFIX) == 80
         assert ask(cluster, *COUNT) == 2

@@ -3,24 +3,19 @@
 from __future__ import annotations
 
 import contextlib
-from pathlib import Path
 from random import Random
 from typing import Any
 
 import pytest
 
 from django_keyspace.client.remote import RemoteEngine
-from django_keyspace.exceptions import CommandError, NotSupported, ValueTooLarge, WrongType
-from django_keyspace.node import process as node_process
+from django_keyspace.exceptions import CommandError, ValueTooLarge, WrongType
 from django_keyspace.operations.collections import collection_call
 from django_keyspace.protocol.addresses import parse_location
 from django_keyspace.testing import running_cluster, running_node
 from django_keyspace.testing.cluster import await_found
-from tests.cluster.upgrading import digests, hand_over, restart
+from tests.cluster.upgrading import digests
 from tests.store.collections.drawing import draw_command
-from tests.support.earlier_releases import release_source
-
-from .releases import OURS
 
 pytestmark = [pytest.mark.node, pytest.mark.slow, pytest.mark.timeout(400)]
 
@@ -44,26 +39,15 @@ def test_a_pop_whose_reply_would_be_too_large_is_refused_before_it_removes_anyth
 
 
 @pytest.mark.exhaustive
-def test_a_cluster_refuses_collections_until_all_members_know_them(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(node_process, "PACKAGE_ROOT", release_source("e123679", tmp_path))
+def test_a_new_cluster_takes_collections_after_it_restarts_without_one_member() -> None:
     add, random = collection_call(0, "sadd", [b"set", *(b"%d" % number for number in range(5000))]), Random(0)
-
-    def try_to_add() -> int | None:
-        with contextlib.suppress(NotSupported):
-            return int(engine.execute(*add))
-        return None
-
     with running_cluster(3) as cluster, engine_of(cluster.location) as engine:
-        for name in ("n1", "n2"):
-            restart(cluster, name, OURS)
-        hand_over(cluster, "n1")
-        with pytest.raises(NotSupported, match=r"n3\. Nothing was changed"):
-            engine.execute(*add)
-        restart(cluster, "n3", OURS)
-        assert await_found(try_to_add) == 5000
-        cluster.nodes["n1"].kill()
+        for node in cluster.nodes.values():
+            node.stop()
+        for name in ("n2", "n3"):
+            cluster.nodes[name].start()
+        cluster.leader()
+        assert engine.execute(*add) == 5000
         for _ in range(150):
             name, *words = draw_command(random, 300)
             with contextlib.suppress(CommandError, WrongType):

@@ -11,22 +11,20 @@ from pathlib import Path
 
 import pytest
 
-from django_keyspace import __version__
 from django_keyspace.backend import KeyspaceCache
-from django_keyspace.backend.writes import planner
 from django_keyspace.node import process as node_process
 from django_keyspace.testing import running_cluster
 from django_keyspace.testing.cluster import await_found
 from tests.cluster.upgrading import await_caught_up, digests, hand_over, restart, writing
-from tests.management.conftest import run
 from tests.support.copies import is_from_memory, make_popular
-from tests.support.earlier_releases import RELEASES, release_source
+from tests.support.earlier_releases import release_source
 
 from .conftest import SECRET
 from .releases import OURS
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.node, pytest.mark.slow, pytest.mark.timeout(300)]
 
+LAST_RELEASE = "805460b"
 SITE = """
 import sys, django
 from django.conf import settings
@@ -56,9 +54,8 @@ print(len(tokens), cache.incr("visits", default=0), Visit.objects.filter(page="h
 """
 
 
-@pytest.mark.parametrize("release", RELEASES)
-def test_a_rolling_upgrade(release: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    earlier, visits = release_source(release, tmp_path), count(1)
+def test_a_rolling_upgrade(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    earlier, visits = release_source(LAST_RELEASE, tmp_path), count(1)
     monkeypatch.setattr(node_process, "PACKAGE_ROOT", earlier)
     monkeypatch.setenv("KEYSPACE_SECRET", SECRET)
 
@@ -71,80 +68,58 @@ def test_a_rolling_upgrade(release: str, tmp_path: Path, monkeypatch: pytest.Mon
             done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
             assert done.stdout.split() == [str(next(visits))] * 3, done.stderr
 
-    def status() -> str:
-        return run("keyspace_status", "--location", cluster.location, "--timeout", 20_000).out
-
     with running_cluster(3, secret=SECRET) as cluster:
         with writing(cluster.location, ours=OURS) as writers:
             restart(cluster, "n1", OURS)
-            assert f"different releases: 0.1.0 (n2, n3), {__version__} (n1)" in status()
             for leader in ("n2", "n1"):
                 hand_over(cluster, leader)
+                visit()
+            for root in (OURS, earlier):  # finish the upgrade, and go back
+                for name in cluster.nodes:
+                    restart(cluster, name, root)
                 visit()
             result = writers["ours"].end()
         assert result["counted"] and not result["errors"]
         assert await_found(lambda: len(digests(cluster)) == 1 or None), "both releases apply the log alike"
-        restart(cluster, "n1", earlier)  # a downgrade is possible until the upgrade is complete
-        for name in cluster.nodes:
-            restart(cluster, name, OURS)
-        visit()
-        assert "different releases" not in status()
-        assert await_found(lambda: len(digests(cluster)) == 1 or None)
 
 
-def test_large_values_are_stored_at_each_step_of_an_upgrade(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_member_that_cannot_read_the_base_version_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(node_process, "PACKAGE_ROOT", release_source("ebdcdf1", tmp_path))
     monkeypatch.setenv("KEYSPACE_SECRET", SECRET)
-    page = "text " * 10_000
-
-    def uses_pieces() -> bool:
-        assert cache.seize("k") == page + "!" and cache.add("k", page) and not cache.add("k", "other")
-        assert cache.append("k", "!") == len(page) + 1
-        assert await_found(lambda: len(digests(cluster)) == 1 or None)
-        return any("writes entries of version 4" in node.errors() for node in cluster.nodes.values())
-
     with running_cluster(3, secret=SECRET) as cluster:
         cache = KeyspaceCache(cluster.location, {"OPTIONS": {"timeout_ms": 60_000, "leader_timeout_ms": 60_000}})
-        cache.set("k", page + "!")
+        cache.set("k", "stored", None)
+        for node in cluster.nodes.values():
+            node.stop()
         for name in ("n1", "n2"):
-            restart(cluster, name, OURS)
-            for leader in ("n3", name):
-                hand_over(cluster, leader)
-                assert not uses_pieces()
-        restart(cluster, "n3", OURS)
-        for leader in cluster.nodes:
-            hand_over(cluster, leader)
-            assert uses_pieces()
+            cluster.nodes[name].root = OURS
+        for node in cluster.nodes.values():
+            node.start()
+        assert await_found(lambda: "Upgrade all nodes to 0.18.0 first" in cluster.nodes["n1"].errors() or None)
+        assert cache.get("k") == "stored"
 
 
-def test_values_with_tags_are_stored_at_each_step_of_an_upgrade(
+def test_a_new_cluster_of_the_last_release_takes_collections_without_one_member(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(node_process, "PACKAGE_ROOT", release_source("73b7dc9", tmp_path))
-    monkeypatch.setattr(planner._old_nodes, "retry_s", 0)
+    monkeypatch.setattr(node_process, "PACKAGE_ROOT", release_source(LAST_RELEASE, tmp_path))
     monkeypatch.setenv("KEYSPACE_SECRET", SECRET)
-
-    def uses_new_entries() -> bool:
-        cache = KeyspaceCache(cluster.location, {"OPTIONS": {"timeout_ms": 60_000, "leader_timeout_ms": 60_000}})
-        assert cache.get_or_set("k", 1, tags="t") == cache.get("k") == 1
-        assert cache.invalidate_tags("t") and cache.get("k") is None
-        assert cache.set("l", 2, tags="t") and cache.get("l") == 2
-        assert await_found(lambda: len(digests(cluster)) == 1 or None)
-        cache.invalidate_tags("t")
-        return any("writes entries of version 3" in node.errors() for node in cluster.nodes.values())
-
     with running_cluster(3, secret=SECRET) as cluster:
-        assert not uses_new_entries()
-        restart(cluster, "n1", OURS)
-        hand_over(cluster, "n1")
-        assert not uses_new_entries()
-        for name in ("n2", "n3"):
-            restart(cluster, name, OURS)
-        assert uses_new_entries()
+        cache = KeyspaceCache(cluster.location, {"OPTIONS": {"timeout_ms": 60_000, "leader_timeout_ms": 60_000}})
+        cache.set("k", "stored", None)
+        for node in cluster.nodes.values():
+            node.stop()
+        for name in ("n1", "n2"):
+            cluster.nodes[name].root = OURS
+            cluster.nodes[name].start()
+        assert cache.rpush("list", "first") == 1
+        cluster.nodes["n3"].start()
+        await_caught_up(cluster, "n3")
+        assert await_found(lambda: len(digests(cluster)) == 1 or None)
 
 
 def test_members_of_this_release_and_the_last_elect_each_other(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    earlier = release_source("2c99e85", tmp_path)
+    earlier = release_source(LAST_RELEASE, tmp_path)
     monkeypatch.setattr(node_process, "PACKAGE_ROOT", earlier)
     monkeypatch.setenv("KEYSPACE_SECRET", SECRET)
     visits = count(1)
@@ -177,7 +152,7 @@ for line in sys.stdin:
 def test_leases_begin_once_the_last_member_without_them_is_upgraded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    earlier = release_source("805460b", tmp_path)
+    earlier = release_source(LAST_RELEASE, tmp_path)
     monkeypatch.setattr(node_process, "PACKAGE_ROOT", earlier)
     monkeypatch.setenv("KEYSPACE_SECRET", SECRET)
     keys = map(str, count())

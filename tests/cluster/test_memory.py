@@ -27,7 +27,7 @@ from django_keyspace.testing import RunningCluster, running_cluster
 from django_keyspace.testing.cluster import await_found
 from tests.cluster.helpers import do
 from tests.cluster.releases import OURS
-from tests.cluster.upgrading import await_caught_up, digests, hand_over, restart
+from tests.cluster.upgrading import await_caught_up, digests, hand_over
 from tests.support.earlier_releases import release_source
 
 pytestmark = [
@@ -203,22 +203,22 @@ def test_a_member_gets_past_a_large_reply_that_an_earlier_release_logged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(node_process, "PACKAGE_ROOT", release_source("e123679", tmp_path))
-    # No disk has room for this max_bytes, so the new member also has a report that the others must not receive.
-    with running_cluster(3, value_bytes_max=2 * MIB, max_bytes=2**50, election_timeout_ms=3_000) as cluster:
+    with running_cluster(3, value_bytes_max=2 * MIB, election_timeout_ms=3_000) as cluster:
         hand_over(cluster, "n1")
         requests = Requests(cluster, 1)
-        cluster.nodes["n3"].within = ["prlimit", f"--data={256 * MIB}"]
-        restart(cluster, "n3", OURS)
+        cluster.nodes["n3"].stop()
         calls = [("incr", 0, b"count", 1, None, None, 0), *[("get", 0, PLAIN)] * 300]
         session = (time.time_ns() // 10**6).to_bytes(8, "big") + bytes(16)
         with pytest.raises(KeyspaceError):
             cluster.ask("n1", "once", session, 1, 1, False, ("atomic", (), calls), None, timeout_s=120)
+        for name in ("n1", "n2"):
+            cluster.nodes[name].stop()
+        cluster.nodes["n3"].within = ["prlimit", f"--data={256 * MIB}"]
+        for node in cluster.nodes.values():
+            node.root = OURS
+            node.start()
         await_caught_up(cluster, "n3")
         hand_over(cluster, "n3")
         assert not requests.native("atomic", (), calls)
         assert do(cluster, "incr", 0, b"count", 0, None, None, 0) == 1
         assert await_found(lambda: len(digests(cluster)) == 1 or None)
-        logged = "\n".join(node.errors() for node in cluster.nodes.values())
-        unknown = [line for line in logged.splitlines() if "unknown kind" in line]
-        # A handshake can time out while n1 builds the reply, and that release logs the refusal as a frame of kind 0.
-        assert [line for line in unknown if "unknown kind 0." not in line] == []

@@ -12,7 +12,7 @@ OLD, NEW = b"the old secret, long enough", b"the new secret, long enough"
 
 def greet(dialler: bytes, acceptor: bytes) -> bool:
     """Whether two nodes with these secrets accept each other."""
-    hellos = [PeerHello(f"{name}.00000001", "c1", ASK, "", 1, (16, 1000)) for name in "ab"]
+    hellos = [PeerHello(f"{name}.00000001", "c1", ASK, "", 5, (16, 1000)) for name in "ab"]
     calls, called = OutgoingHandshake(hellos[0], dialler), IncomingHandshake(hellos[1], acceptor, lambda peer: None)
     messages: list[Any] = calls.first()
     try:

@@ -68,7 +68,7 @@ def say(port: int, data: bytes) -> None:
 
 
 def peer_hello(name: str, **more: Any) -> Any:
-    fields = {"role": "peer", "node": f"{name}.1", "purpose": "link", "entry_version": 1, "store": []}
+    fields = {"role": "peer", "node": f"{name}.1", "purpose": "link", "entry_version": 5, "store": []}
     return "keyspace", 1, fields | more
 
 

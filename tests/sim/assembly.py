@@ -18,7 +18,7 @@ from django_keyspace.node.state.entries import ENTRY_VERSION
 from django_keyspace.node.state.startup import open_state
 from django_keyspace.node.state.state_machine import Machine
 from django_keyspace.store import StoreOptions, clock, pieces, writable
-from django_keyspace.store.retention import large_deletions, leftovers
+from django_keyspace.store.retention import leftovers
 from django_keyspace.store.writes import deduplication
 from tests.sim.clients import use_time_of
 from tests.sim.leases import with_long_leases
@@ -83,7 +83,6 @@ def patched(world: World, plan: Plan) -> Iterator[None]:
         patch.object(deduplication, "EXPIRY_MS", plan.session_ms),
         patch.object(pieces, "WHOLE_BYTES_MAX", 500),
         patch.object(leftovers, "STEP_BYTES", 1 if plan.profile.defers_freeing else leftovers.STEP_BYTES),
-        patch.object(large_deletions, "LARGE_BYTES", 1 if plan.profile.defers_freeing else large_deletions.LARGE_BYTES),
         patch.object(bulk_writes, "BULK_BYTES", plan.bulk_bytes),
         with_long_leases(plan),
     ):

@@ -14,7 +14,7 @@ from django_keyspace.scripting import script_call
 from django_keyspace.scripting.runner import FREE_ATTEMPTS
 from django_keyspace.scripting.values import decode
 from django_keyspace.store import pieces
-from django_keyspace.store.retention import clearing, large_deletions, leftovers
+from django_keyspace.store.retention import clearing, leftovers
 from tests.node.replicas import incr, put, val
 from tests.stepwise.client import Client
 from tests.stepwise.clusters import Cluster, EtcdCluster
@@ -251,7 +251,7 @@ class Increment(Procedure):
 class LargeDeletion(Procedure):
     """A deletion leaves rows behind, which later entries free."""
 
-    limits = ((large_deletions, "LARGE_BYTES", 1), (leftovers, "STEP_BYTES", 1))
+    limits = ((leftovers, "STEP_BYTES", 1),)
     FILES = 2
 
     def prepare(self) -> None:

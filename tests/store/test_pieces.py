@@ -125,15 +125,6 @@ def test_a_large_result_is_kept_in_pieces_until_it_is_acknowledged(make: Make) -
     assert len(row_sizes()) == 1
 
 
-@pytest.mark.parametrize("kept", [False, True])
-def test_a_restarted_member_knows_whether_it_has_pieces(make: Make, kept: bool) -> None:
-    store = make("member")
-    write(store, set_call(b"k", PAGE, kept=kept, database=1))
-    store.end("restart")
-    store = make("member")
-    assert store.applied_index == 1 and store.needs_pieces([]) is not kept
-
-
 def test_a_store_of_format_1(store: Store, tmp_path: Path) -> None:
     shutil.unpack_archive(Path(__file__).with_name("pieces-1.zip"), tmp_path)
     assert got(store, b"page") == PAGE and len(page_rows(store)) == 6

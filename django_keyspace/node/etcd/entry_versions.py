@@ -13,7 +13,7 @@ from django_keyspace.node.etcd.interfaces import Delete, Etcd, KeyValue, Read
 from django_keyspace.node.etcd.keys import Keys, read_entry, read_head, value_of
 from django_keyspace.node.io.clock import NodeClock
 from django_keyspace.node.replication.log_driver import Readers
-from django_keyspace.node.state.entries import ENTRY_VERSION, version_of_entry
+from django_keyspace.node.state.entries import ENTRY_VERSION, ENTRY_VERSION_BASE, version_of_entry
 
 if TYPE_CHECKING:
     from django_keyspace.node.etcd.driver import EtcdDriver
@@ -64,11 +64,10 @@ class NodeVersions:
         """See :meth:`LogDriver.readers`."""
         versions = self._driver.directory.versions
         outdated_nodes = sorted(name for name, version in versions.items() if version < ENTRY_VERSION)
-        return (
-            Readers(min(versions[name] for name in outdated_nodes), outdated_nodes)
-            if outdated_nodes
-            else Readers(ENTRY_VERSION)
-        )
+        oldest_version = min((versions[name] for name in outdated_nodes), default=ENTRY_VERSION)
+        # A node that cannot read the base version holds nothing back. It stops at the first such entry.
+        version = max(oldest_version, ENTRY_VERSION_BASE)
+        return Readers(version) if version == ENTRY_VERSION else Readers(version, outdated_nodes)
 
     def prune_departed(self) -> None:
         """On the leader, delete the version keys of nodes that have not been registered for :data:`AWAY_MS`."""

@@ -66,9 +66,6 @@ _RESULT_BYTES: Final = 16
 _EXPIRY_BYTES: Final = 1024
 """Counted for the index pages that removing one key's expiry changes."""
 _SCORE_BYTES: Final = 20
-_SMALL_RANGE_MEMBERS: Final = 20_000
-_SMALL_RANGE_BYTES: Final = 16 * 2**20
-"""A command on no more than this stays within the limits of every entry version."""
 
 _Size = tuple[int, int, int]
 """The bytes of a record; and for a collection, the bytes and the number of its members."""
@@ -557,27 +554,6 @@ class _Copies(Estimate):
         return self.copied_bytes > self._limit_bytes
 
 
-class _Ranges(Estimate):
-    """An estimate that only follows the sizes of collections, to find a large range."""
-
-    is_any_large = False
-
-    def _add_range(
-        self, call: Call, addresses: list[Address], sizes: list[_Size], txn: Any, store: Environment
-    ) -> None:
-        if commands.command_of(call).reads != "range":
-            return
-        total_size = _sum_sizes(sizes)
-        if _is_large(total_size) and _is_large(_part_read(call, total_size)):
-            self.is_any_large = True
-
-    def _add_combination(
-        self, call: Call, target: Address, sources: list[Address], txn: Any, store: Environment
-    ) -> None:
-        self._add_range(call, sources, [self._current_size(address, txn, store) for address in sources], txn, store)
-        super()._add_combination(call, target, sources, txn, store)
-
-
 def _member_bytes(size: _Size) -> int:
     _, member_bytes, _ = size
     return member_bytes
@@ -597,11 +573,6 @@ def _upper_bounds(command: commands.Command, total: _Size, part: _Size, members:
     _, handled_bytes, handled_members = part if members is None else _part_of(total, members)
     changed_bytes = handled_bytes + PAGE_BYTES * handled_members  # each member may lie in another page
     return reply_bytes, min(_member_bytes(total), changed_bytes)
-
-
-def _is_large(size: _Size) -> bool:
-    _, member_bytes, members = size
-    return members > _SMALL_RANGE_MEMBERS or member_bytes > _SMALL_RANGE_BYTES
 
 
 def _sum_sizes(sizes: Sequence[_Size]) -> _Size:
@@ -696,25 +667,6 @@ def is_short_read(call: Call, txn: Any, store: Environment, members_max: int = 2
     sizes = [_size_of(txn.get(key, b"", database)) for key in keys]
     record_bytes, member_bytes, members = _part_read(call, _sum_sizes(sizes))
     return (record_bytes + member_bytes) // 1000 + members <= members_max
-
-
-def has_large_range(calls: Sequence[Call], context: WriteContext) -> bool:
-    """Return whether a command may work on so many members that it exceeds the limits of old entry versions."""
-    if not any(map(_has_range, calls)):
-        return False
-    ranges = _Ranges(rehearsal_us=0)
-    _add_all(ranges, calls, context)
-    return ranges.is_any_large
-
-
-def _has_range(call: Call) -> bool:
-    call = unwrap_once(call)
-    if call[0] in commands.OPERATIONS:
-        return commands.command_of(call).reads == "range"
-    if call[0] in BLOCKS:
-        inner_calls = call[-1]
-        return any(map(_has_range, inner_calls))
-    return False
 
 
 def estimate_of(calls: Sequence[Call], context: WriteContext, rehearsal_us: float = REHEARSAL_US) -> Estimate:

@@ -55,7 +55,7 @@ class Node:
         node = options.pop("node", IDS.get(name, f"{name}.00000009"))
         credentials = Credentials(options.pop("secret", None), self.tls.dialling if self.tls else None)
         answer = options.pop("answer", None)
-        hello = replace(PeerHello(node, cluster, LINK, self.address, 1, (16, 1000)), **options)
+        hello = replace(PeerHello(node, cluster, LINK, self.address, 5, (16, 1000)), **options)
         self.node, self.hello, self.credentials = node, hello, credentials
         self.peers = Peers(hello, credentials, FRAME_BYTES_MAX, Random(1), answer)
 

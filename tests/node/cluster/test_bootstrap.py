@@ -41,7 +41,7 @@ FIRST = make_membership(IDS.values(), info={node: member_info(name, ADDRESSES[na
 
 def seeker(name: str = "n1", node: str = "") -> Applicant:
     node = node or IDS[name]
-    hello = PeerHello(node, None, ASK, ADDRESSES[name], 1, (16, 1000))
+    hello = PeerHello(node, None, ASK, ADDRESSES[name], 5, (16, 1000))
     identity = Identity(name, node.rpartition(".")[2])
     return Applicant(identity, hello, Credentials(), lambda members: f"start it with --join {','.join(members)}")
 
@@ -284,7 +284,7 @@ async def receiving(members: FakeMembers, name: str = "a") -> Node:
 
 
 def joiner(name: str = "n9", incarnation: str = "99999999") -> tuple[Applicant, list[Identity]]:
-    hello = PeerHello(f"{name}.{incarnation}", None, ASK, "10.0.0.9:7080", 1, (16, 1000))
+    hello = PeerHello(f"{name}.{incarnation}", None, ASK, "10.0.0.9:7080", 5, (16, 1000))
     return Applicant(Identity(name, incarnation), hello, Credentials(), lambda members: "rejoin"), []
 
 
@@ -378,7 +378,7 @@ async def test_removed_id_cannot_rejoin() -> None:
 async def test_learner_must_have_the_same_store_options() -> None:
     members = FakeMembers(make_membership(["a.00000001"]))
     node = await receiving(members)
-    node.peers._hello = PeerHello(node.node, "c0ffee", LINK, node.address, 1, (32, 1000))
+    node.peers._hello = PeerHello(node.node, "c0ffee", LINK, node.address, 5, (32, 1000))
     with pytest.raises(PeerRefused, match="must be equal on all nodes"):
         await joined(members, node)
 

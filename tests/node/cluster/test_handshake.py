@@ -9,7 +9,7 @@ from django_keyspace.node.cluster.handshake import LINK, IncomingHandshake, Outg
 from django_keyspace.protocol.shared_secret import PROOF
 
 SECRET = b"the secret of this cluster"
-A, B = (PeerHello(node, "cluster", LINK, "", 1, ()) for node in ("a.1", "b.1"))
+A, B = (PeerHello(node, "cluster", LINK, "", 5, ()) for node in ("a.1", "b.1"))
 
 
 def acceptor(secret: bytes = SECRET) -> IncomingHandshake:

@@ -49,7 +49,7 @@ async def test_frames_arrive_in_order_with_their_sender(started: Any) -> None:
     assert b.runtime.received == [(a.node, frame) for frame in frames]
     assert a.runtime.received == [(c.node, ("ack", 7))]
     assert a.peers.connected() == [b.node, c.node]
-    assert a.peers.entry_versions == {b.node: 1, c.node: 1}
+    assert a.peers.entry_versions == {b.node: 5, c.node: 5}
 
 
 async def test_reports_of_disk_space_fit_the_release_of_the_receiver(started: Any) -> None:

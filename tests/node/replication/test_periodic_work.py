@@ -13,8 +13,7 @@ from django_keyspace.exceptions import SessionExpired
 from django_keyspace.node.raft import COMMANDS, AppendRequest
 from django_keyspace.node.raft.messages import code_of
 from django_keyspace.node.replication.periodic_work import Upkeep
-from django_keyspace.node.state.entries import ENTRY_VERSION, logged_calls
-from django_keyspace.store.retention import large_deletions
+from django_keyspace.node.state.entries import logged_calls
 from django_keyspace.store.writes import deduplication
 from tests.node.replicas import Cluster, Node, entries_of, incr, once, payload_of, put, session_of
 
@@ -255,9 +254,7 @@ def test_the_leader_pauses_three_times_as_long_as_a_step_of_freeing_took() -> No
 def test_a_write_to_a_full_cluster_frees_leftovers_in_its_own_entry(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(large_deletions, "LARGE_BYTES", 2**20)
     leader = cluster.leader()
-    leader.entry_versions |= {follower.id: ENTRY_VERSION for follower in cluster.followers()}
     for number in range(80):
         leader.write(put(b"old%d" % number, bytes(60_000), kept=False))
     assert names(leader)["evict"]

@@ -23,7 +23,7 @@ from django_keyspace.exceptions import (
 from django_keyspace.node.raft import COMMANDS
 from django_keyspace.node.replication.proposals import PACKING, Group, Proposals
 from django_keyspace.node.runtime_settings import RuntimeSettings
-from django_keyspace.node.state.entries import ENTRY_VERSION, logged_calls
+from django_keyspace.node.state.entries import logged_calls
 from django_keyspace.node.write_queue import Proposal
 from django_keyspace.operations.collections import collection_call
 from tests.node.replicas import Cluster, Node, delete, entries_of, incr, once, put, session_of, val
@@ -239,7 +239,6 @@ def test_a_retry_that_a_full_store_refuses_has_an_unknown_outcome(
 ) -> None:
     """NoSpace would promise that nothing was written, but the first attempt may still be applied."""
     leader = cluster.leader()
-    leader.entry_versions |= {follower.id: ENTRY_VERSION for follower in cluster.followers()}
     log_ms = leader.runtime.log_time_ms()
     full = leader.machine.plan([], log_ms)._replace(refusal=NoSpace("full"))
     monkeypatch.setattr(leader.machine, "plan", lambda calls, log_ms: full)

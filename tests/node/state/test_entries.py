@@ -11,13 +11,11 @@ from hypothesis import strategies as st
 from django_keyspace.exceptions import InvalidArgument, NotSupported
 from django_keyspace.node.exit_codes import NewerLog
 from django_keyspace.node.raft import CHANGE, COMMANDS, NOOP, BrokenInvariant, Entry
+from django_keyspace.node.replication import entry_builder, entry_versions
 from django_keyspace.node.state import entries
 from django_keyspace.node.state.entries import ENTRY_VERSION, LoggedCalls, log_time_of, logged_calls, pack_calls
 from django_keyspace.operations.collections import collection_call
 from django_keyspace.protocol.large_frames import LONG_BYTES
-from django_keyspace.store.collections import collection
-from django_keyspace.store.retention import large_deletions
-from django_keyspace.store.writes import costs
 from tests.node.replicas import Cluster, incr, once, put, session_of
 from tests.store.helpers import spare_rows
 
@@ -95,15 +93,13 @@ def test_each_member_reports_the_oldest_release_that_reads_its_log(cluster: Clus
         return {node.runtime.describe((), {})["oldest_release"] for node in cluster}
 
     leader = cluster.leader()
-    leader.entry_versions |= {follower.id: ENTRY_VERSION for follower in cluster.followers()}
-    assert reported() == {"0.1.0"}
-    leader.write(put(b"page", bytes(20_000), kept=False))
+    leader.write(incr())
     cluster.settle()
-    assert reported() == {"0.6.0"}
+    assert reported() == {"0.13.0"}
     for node in cluster:
         node.shut_down()
         node.start()
-    assert reported() == {"0.6.0"}
+    assert reported() == {"0.13.0"}
 
 
 @pytest.mark.parametrize("body", [b"", b"\xc1", b"\x93\x01\x02\x03", b"\x05", pack_calls(1, [put(b"k")])[1:-1]])
@@ -139,6 +135,24 @@ def test_rule_34_node_stops_at_an_unknown_entry_and_resumes_after_an_upgrade(
     assert old.here(b"n") == b"3"
 
 
+def test_rule_34_a_leader_that_has_met_no_member_writes_the_base_version(cluster: Cluster) -> None:
+    cluster.followers()[0].end()
+    leader = cluster.leader()
+    assert not leader.entry_versions
+    leader.write(incr())
+    index = leader.machine.applied_index
+    assert leader.runtime.parts.journal.entries(index, index, 0)[0].data[0] == 5
+    assert leader.write(PUSH) == [1]
+
+
+@pytest.fixture
+def low_base(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Leaders begin with version 1, so that version 2 can stand for one that a later release adds."""
+    monkeypatch.setattr(entry_builder, "ENTRY_VERSION_BASE", 1)
+    monkeypatch.setattr(entry_versions, "ENTRY_VERSION_BASE", 1)
+
+
+@pytest.mark.usefixtures("low_base")
 def test_rule_34_the_version_rises_when_all_members_read_it_and_an_operation_needs_it(cluster: Cluster) -> None:
     leader = cluster.leader()
     one, other = (follower.id for follower in cluster.followers())
@@ -157,6 +171,7 @@ def test_rule_34_the_version_rises_when_all_members_read_it_and_an_operation_nee
     assert version_of_next() == 2
 
 
+@pytest.mark.usefixtures("low_base")
 def test_rule_34_logged_version_is_kept_while_a_member_is_unreachable(cluster: Cluster) -> None:
     leader = cluster.leader()
     leader.entry_versions |= {follower.id: 2 for follower in cluster.followers()}
@@ -172,6 +187,7 @@ def test_rule_34_logged_version_is_kept_while_a_member_is_unreachable(cluster: C
     assert successor.write(PUSH) == [2]
 
 
+@pytest.mark.usefixtures("low_base")
 def test_rule_34_a_new_leader_continues_the_version_of_the_log(cluster: Cluster) -> None:
     for node in cluster.nodes.values():
         node.entry_versions |= {other.id: 2 for other in cluster.nodes.values()}
@@ -203,22 +219,6 @@ def test_a_stored_entry_of_version_4() -> None:
     assert logged == LoggedCalls(1, 5, (("remove", 0, b"t"),), 4)
 
 
-def test_rule_34_pieces_wait_for_all_members_and_for_a_large_evictable_value(cluster: Cluster) -> None:
-    leader = cluster.leader()
-    one, other = (follower.id for follower in cluster.followers())
-
-    def version_of(size_bytes: int, flags: int) -> int:
-        assert leader.write(("set", 0, b"k", (1, flags, bytes(size_bytes)), None, "always")) == [True]
-        index = leader.machine.applied_index
-        return leader.runtime.parts.journal.entries(index, index, 0)[0].data[0]
-
-    leader.entry_versions |= {one: 4, other: 3}
-    assert version_of(20_000, 4) == 1
-    leader.entry_versions[other] = 4
-    assert version_of(20_000, 0) == version_of(200, 4) == 1, "a downgrade is still possible"
-    assert version_of(20_000, 4) == version_of(200, 4) == 4
-
-
 def test_a_stored_entry_of_version_5() -> None:
     sample = b"\x05\x92\x05\x91\x92\xaefree_leftovers\xce\x00\x04\x00\x00"
     logged = logged_calls(Entry(1, 1, COMMANDS, sample))
@@ -237,53 +237,17 @@ def test_a_stored_entry_of_version_5() -> None:
     ],
     ids=lambda call: call[0],
 )
-def test_rule_34_freeing_later_waits_for_all_members_and_for_a_large_deletion(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, deletion: Any
-) -> None:
-    monkeypatch.setattr(large_deletions, "LARGE_BYTES", 400_000)
+def test_a_large_deletion_frees_its_rows_later_on_all_members(cluster: Cluster, deletion: Any) -> None:
     leader = cluster.leader()
-    one, other = (follower.id for follower in cluster.followers())
-
-    def version_of(call: Any) -> int:
-        leader.write(put(b"large", bytes(600_000), kept=False), put(b"small", bytes(20_000), kept=False))
-        leader.write(call)
-        index = leader.machine.applied_index
-        return leader.runtime.parts.journal.entries(index, index, 0)[0].data[0]
-
-    leader.entry_versions |= {one: 5, other: 4}
-    assert version_of(deletion) == 4 and not spare_rows(leader.machine.store)
-    leader.entry_versions[other] = 5
-    for small in ("prune", 0, b"small"), ("delete_many", 0, (b"small",)), ("clear", 1, False):
-        assert version_of(small) == 4, "a downgrade is still possible"
-    assert version_of(deletion) == 5 and spare_rows(leader.machine.store)
+    leader.write(put(b"large", bytes(600_000), kept=False), put(b"small", bytes(20_000), kept=False))
+    leader.write(deletion)
+    assert spare_rows(leader.machine.store)
     cluster.until(lambda: not spare_rows(leader.machine.store))
     cluster.settle()
     assert len({node.machine.digest() for node in cluster.nodes.values()}) == 1
 
 
-def test_rule_34_new_commands_and_limits_wait_for_all_members(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(collection, "MEMBERS_VISITED_MAX", 10)
-    monkeypatch.setattr(costs, "_SMALL_RANGE_MEMBERS", 10)
-    leader = cluster.leader()
-    one, other = (follower.id for follower in cluster.followers())
-    leader.entry_versions |= {one: 3, other: 2}
-    trim = collection_call(0, "lrem", [b"t", b"0", b"x"])
-    count = ("atomic", (), (collection_call(0, "sintercard", [b"1", b"s"]),))
-    results = leader.write(*[PUSH] * 11, trim, POP, count)
-    assert [type(result) for result in results[11:]] == [InvalidArgument, NotSupported, NotSupported]
-
-    leader.entry_versions[other] = 3
-    leader.write(collection_call(0, "lrem", [b"small", b"0", b"x"]))
-    index = leader.machine.applied_index
-    assert leader.runtime.parts.journal.entries(index, index, 0)[0].data[0] == 2, "a downgrade is still possible"
-    assert leader.write(trim) == [11]
-    assert leader.write(PUSH, POP, count) == [1, [b"t", [b"x"]], (True, [0])]
-    cluster.settle()
-    assert len({node.machine.digest() for node in cluster.nodes.values()}) == 1
-
-
+@pytest.mark.usefixtures("low_base")
 def test_rule_34_an_operation_that_some_member_does_not_know_is_refused_alone(cluster: Cluster) -> None:
     leader = cluster.leader()
     one, other = (follower.id for follower in cluster.followers())

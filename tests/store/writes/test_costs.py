@@ -310,26 +310,6 @@ def test_the_longest_operation_is_exempt_from_the_limit_on_time(store: Store, mo
     assert estimate(store, command("sunion set set")).refusal() is None
 
 
-@pytest.mark.parametrize(
-    ("texts", "is_large"),
-    [
-        (["lpush list item", "ltrim list 0 9"], False),
-        (["zremrangebyrank zset 0 9"], False),
-        (["zremrangebyrank zset 0 -1"], True),
-        (["sunionstore result set"], True),
-        (["rpush new" + " item" * 51, "lrem new 0 item"], True),
-    ],
-)
-def test_large_ranges_need_the_new_limits(
-    store: Store, monkeypatch: pytest.MonkeyPatch, texts: list[str], is_large: bool
-) -> None:
-    monkeypatch.setattr(costs, "_SMALL_RANGE_MEMBERS", 50)
-    calls = [("atomic", [], list(map(command, texts)))]
-    assert is_large is store.read_transaction(
-        "plan", lambda txn, found: costs.has_large_range(calls, WriteContext(txn, found, 0, 0))
-    )
-
-
 def test_the_check_for_a_large_entry_stops_at_its_limit(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     rehearse = Mock(wraps=collections.rehearse)
     monkeypatch.setattr(collections, "rehearse", rehearse)
