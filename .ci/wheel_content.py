@@ -1,7 +1,4 @@
-"""Check what a built wheel holds: wheel_content.py WHEEL. It is the package with its type marker, and nothing else.
-
-A compiled wheel also has the library of the compiled modules, which lies beside the package.
-"""
+"""Check what a built wheel holds: wheel_content.py WHEEL. It is the package with its type marker, and nothing else."""
 
 from __future__ import annotations
 
@@ -20,11 +17,7 @@ def problems(names: list[str]) -> list[str]:
         found.append("the licence is missing")
     for name in names:
         top = name.split("/", 1)[0]
-        if (
-            top != "django_keyspace"
-            and not top.startswith("django_keyspace__mypyc.")
-            and not top.endswith(".dist-info")
-        ):
+        if top != "django_keyspace" and not top.endswith(".dist-info"):
             found.append(f"{name} should not be in the wheel")
         elif name.endswith((".mdb", ".pyc", ".sqlite3")):
             found.append(f"{name} was left over by a run")

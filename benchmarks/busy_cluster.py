@@ -9,7 +9,6 @@ from __future__ import annotations
 import argparse
 import json
 import signal
-import subprocess
 import sys
 import time
 from contextlib import ExitStack
@@ -30,11 +29,9 @@ from benchmarks.measures import WrongAnswer
 from benchmarks.servers import Workspace, used_ns
 from benchmarks.workers import forked_workers
 from django_keyspace.backend import KeyspaceCache
-from django_keyspace.node.process import node_command, node_environment
 
 BACKENDS = "cluster,redis,redis-synced"
-COMPILED = "cluster-compiled"
-TITLES = peers.TITLES | {COMPILED: "Three nodes, compiled", "redis-synced": "Synced Redis"}
+TITLES = peers.TITLES | {"redis-synced": "Synced Redis"}
 SEATS = {"seat:a1": "free", "seat:a2": "free"}
 
 
@@ -131,16 +128,8 @@ def measure(names: list[str], options: argparse.Namespace) -> dict[Row, list[Fig
         running: dict[str, peers.Peer] = {}
         for name in names:
             running |= stack.enter_context(peers.running([name], workspace))
-            if name == "cluster" and options.compiled:
-                running[COMPILED] = peers.start_nodes(COMPILED, workspace, stack, root=options.compiled)
         configure({alias: peer.settings for alias, peer in running.items()}, workspace.path / "unused.sqlite3")
         return take_rounds(running, options)
-
-
-def is_compiled(root: Path) -> bool:
-    """Return whether a node runs compiled from this folder. Another Python's build would silently run as source."""
-    done = subprocess.run(node_command("--version"), env=node_environment(root), capture_output=True, text=True)
-    return "(compiled)" in done.stdout
 
 
 def print_table(found: dict[Row, list[Figures]]) -> None:
@@ -170,19 +159,11 @@ def main() -> None:
     parser.add_argument("--workers", type=int, nargs="+", default=[1, 8, 64], help="numbers of busy workers (1 8 64)")
     parser.add_argument("--seconds", type=float, default=1.5, help="length of a turn (%(default)s)")
     parser.add_argument("--rounds", type=int, default=11, help="turns of each row (%(default)s)")
-    parser.add_argument("--compiled", type=Path, metavar="FOLDER", help="also run cluster on this compiled build")
     parser.add_argument("--json", type=Path, help="write the figures of every turn to this file")
     options = parser.parse_args()
     if min(options.rounds, *options.workers) < 1:
         parser.error("--rounds and --workers must be at least 1.")
     names = peers.chosen(parser, options.only)
-    if options.compiled and "cluster" not in names:
-        parser.error("--compiled is compared with the backend cluster. Add that to --only.")
-    if options.compiled and not is_compiled(options.compiled):
-        parser.error(
-            f"--compiled: {options.compiled} has no compiled build for this Python. In the clone, run: "
-            f"HATCH_BUILD_HOOKS_ENABLE=1 {sys.executable} -m pip install --no-deps --target NEW_FOLDER ."
-        )
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # stops the servers, and removes their files
     found = measure(names, options)
     print_table(found)

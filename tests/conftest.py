@@ -24,7 +24,7 @@ from django_keyspace.backend import alias_state
 from django_keyspace.exceptions import NotSupported
 from django_keyspace.kv import registry as models
 from django_keyspace.store import forget_store, registry
-from tests.support import cleanup, compiled_form, left_out, memory_folder, quick
+from tests.support import cleanup, left_out, memory_folder, quick
 
 PROMISED_ON_WINDOWS = {
     ".": ("contract", "dashboard", "kv", "management", "platforms", "project", "test_docs.py", "test_isolation.py"),
@@ -94,8 +94,6 @@ def pytest_collection_finish() -> None:
     gc.collect()
     gc.freeze()
 
-
-compiled_form.skip_replacements()
 
 # The same examples in every run, however slow the machine: a run that fails can be run again. New examples are looked for with
 # --hypothesis-profile=explore.

@@ -15,14 +15,11 @@ from typing import NamedTuple
 import pytest
 
 from django_keyspace._platform import IS_WINDOWS
-from django_keyspace._utils.build_form import IS_COMPILED
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.testing import running_cluster
 from tests.support import call_tracer
 from tests.support.doc_pages import ROOT, codes, read, table_rows
 from tests.support.waiting import await_condition
-
-pytestmark = pytest.mark.skipif(IS_COMPILED, reason="compiled code has neither frames nor lines")
 
 CALLS: dict[str, Callable[[KeyspaceCache], object]] = {
     "incr": lambda cache: cache.incr("visits", default=0, timeout=None),

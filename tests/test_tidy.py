@@ -6,10 +6,8 @@ import ast
 import re
 import subprocess
 import sys
-import tomllib
 from collections.abc import Callable
 from dataclasses import dataclass
-from importlib.machinery import EXTENSION_SUFFIXES
 from pathlib import Path
 
 import pytest
@@ -124,15 +122,6 @@ def test_package_follows_the_rule(rule: Rule) -> None:
     assert len(modules) > 1
     findings = [finding for module in modules for finding in rule(module)]
     assert not findings, "\n".join(["", *findings])
-
-
-def test_compiled_modules_exist_and_do_not_shadow_the_source() -> None:
-    """Each module that pyproject.toml has compiled exists, and no library in the checkout is imported instead of its source."""
-    settings = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
-    modules = settings["tool"]["hatch"]["build"]["targets"]["wheel"]["hooks"]["custom"]["modules"]
-    assert modules == sorted(modules)
-    assert [module for module in modules if not (ROOT / PACKAGE / module).is_file()] == []
-    assert [path for suffix in EXTENSION_SUFFIXES for path in (ROOT / PACKAGE).rglob(f"*{suffix}")] == []
 
 
 def test_documents_name_no_local_paths() -> None:

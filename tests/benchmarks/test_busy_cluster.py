@@ -1,4 +1,4 @@
-"""The benchmark of a busy cluster prints its table, and never reports the source as the compiled build."""
+"""The benchmark of a busy cluster prints its table."""
 
 from __future__ import annotations
 
@@ -31,12 +31,6 @@ def test_the_table_has_a_row_for_each_number_of_workers() -> None:
         cells = dict(zip(head, row, strict=True))
         assert float(cells["Server time per view, µs"].replace(",", "")) > 0
         assert float(cells["Median wait, ms"]) > 0
-
-
-def test_the_source_is_refused_as_a_compiled_build() -> None:
-    done = run(f"--compiled={ROOT}")
-    assert done.returncode == 2
-    assert "has no compiled build for this Python" in done.stderr
 
 
 def test_nodes_import_the_build_that_they_are_given(tmp_path: Path) -> None:

@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 
-from django_keyspace._utils.build_form import BUILD_FORM
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.exceptions import InvalidArgument, InvalidKey, WrongType
 from django_keyspace.operations.status_codes import Status
@@ -114,7 +113,7 @@ def test_report(make_face: Any) -> None:
     assert report["db_2"]["records"] == 2 and report["db_0"]["records"] == 0
     assert report["records"] == status["records"] == 2
     assert report["counters_hits"] == status["counters"]["hits"]
-    assert report["form"] == BUILD_FORM and report["version"] and report["pid"] and report["location"]
+    assert report["version"] and report["pid"] and report["location"]
     assert set(report) >= {"used_bytes", "max_bytes", "revision", "expiries", "database"}
     assert not [name for name, figure in report.items() if isinstance(figure, list)]
 

@@ -9,9 +9,7 @@ from django.core.management import call_command
 from django.core.management.base import CommandError
 
 from django_keyspace import __version__
-from django_keyspace._utils.build_form import BUILD_FORM
 from django_keyspace.node.__main__ import main
-from django_keyspace.operations import fast_check
 
 
 def test_valid_configuration(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -26,11 +24,10 @@ def test_valid_configuration(tmp_path: Path, capsys: pytest.CaptureFixture[str])
     assert not (tmp_path / "data").exists()
 
 
-def test_version_shows_whether_the_build_is_compiled(capsys: pytest.CaptureFixture[str]) -> None:
+def test_version_shows_the_release(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
         main(["--version"])
-    assert capsys.readouterr().out == f"django-keyspace {__version__} ({BUILD_FORM})\n"
-    assert (BUILD_FORM == "compiled") is not fast_check.__file__.endswith(".py")
+    assert capsys.readouterr().out == f"django-keyspace {__version__}\n"
 
 
 @pytest.mark.parametrize(

@@ -57,7 +57,7 @@ def position_of(journal: Journal) -> Position:
 
 
 class WatchedJournal:
-    """A journal with another ``append``. The methods of a compiled journal cannot be replaced."""
+    """A journal with another ``append``."""
 
     def __init__(self, journal: Journal, append: Callable[[Sequence[Batch]], None]) -> None:
         self._journal = journal

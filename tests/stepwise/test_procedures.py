@@ -9,9 +9,8 @@ import pytest
 from tests.stepwise.procedures import PROCEDURES
 from tests.stepwise.steps import Fault
 from tests.stepwise.trial import check, interruptions_of
-from tests.support.compiled_form import source_only
 
-pytestmark = [pytest.mark.slow, source_only]
+pytestmark = pytest.mark.slow
 
 SAMPLE_SIZE = 4
 PARTITIONS = (Fault.SENDER_PARTITION, Fault.RECEIVER_PARTITION)

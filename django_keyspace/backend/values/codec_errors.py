@@ -1,4 +1,4 @@
-"""The errors of ``codec.py``, which is compiled: a compiled class cannot have bases such as these."""
+"""The errors of ``codec.py``."""
 
 from __future__ import annotations
 

@@ -48,8 +48,8 @@ ALIVE: Final = 2
 OUTPUT_BYTES_HIGH: Final = 256 * 1024
 """The limit on unsent bytes in the kernel. The rest is queued here, where urgent frames can overtake it."""
 GREETING_TIMEOUT_S: Final = 5.0
-TCP_NOTSENT_LOWAT: int | None = getattr(socket, "TCP_NOTSENT_LOWAT", 25 if hasattr(socket, "TCP_QUICKACK") else None)
-"""Some builds of Python for Linux have no name for this socket option. Not Final, which mypyc fails to narrow."""
+TCP_NOTSENT_LOWAT: Final = getattr(socket, "TCP_NOTSENT_LOWAT", 25 if hasattr(socket, "TCP_QUICKACK") else None)
+"""Some builds of Python for Linux have no name for this socket option."""
 _NOT_SENT_BYTES: Final = 128 * 1024
 _RECEIVED_BYTES: Final = 512 * 1024
 """The limit on unread bytes in the kernel. More would delay heartbeats when this process is slow."""

@@ -15,7 +15,6 @@ from django_keyspace.node.raft.messages import SnapshotMeta
 from django_keyspace.node.raft.storage import HardState
 from tests.node.journal.helpers import MEMBERS, append, compact, log_of, open_journal, segment_names, sim_disk
 from tests.sim.disk import SimDisk, sectors_of
-from tests.support.compiled_form import source_only
 
 FIRST = "journal/0000000001.segment"
 
@@ -199,7 +198,6 @@ def test_rule_10_node_that_lost_its_journal_does_not_start_as_new() -> None:
     assert "is damaged. In its data folder: the journal is missing." in refuses(disk)
 
 
-@source_only
 def test_rule_34_a_journal_of_a_newer_release_is_refused() -> None:
     """A record of another format or kind stops the start; it is not skipped."""
     from django_keyspace.node.journal import records

@@ -11,9 +11,6 @@ import pytest
 from django_keyspace.exceptions import DiskFailed, NoSpace
 from django_keyspace.node.raft import BrokenInvariant, Entry, HardState, Membership, SnapshotMeta
 from django_keyspace.node.replication.persistence import Persistence
-from tests.support.compiled_form import source_only
-
-pytestmark = source_only
 
 MEMBERS = Membership(("n1",))
 
