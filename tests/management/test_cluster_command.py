@@ -72,9 +72,9 @@ class Terminal(io.StringIO):
 
 
 def show(stream: io.StringIO, *looks: tuple[float, Any]) -> str:
-    with LiveTable(OutputWrapper(stream), "the title") as picture:
-        for now_s, answers in looks:
-            picture.show(answers, {"n1": "1001", "n2": "1002", "n3": "exit -9"}, now_s)
+    picture = LiveTable(OutputWrapper(stream), "the title")
+    for now_s, answers in looks:
+        picture.show(answers, {"n1": "1001", "n2": "1002", "n3": "exit -9"}, now_s)
     return stream.getvalue()
 
 
@@ -100,31 +100,23 @@ def test_rates_reset_when_a_node_restarts() -> None:
     assert lines[1].startswith("n1 leader, term 4, applied 100, - reads/s, - writes/s")
 
 
-@pytest.mark.parametrize("with_rich", [False, True])
-def test_terminal_is_redrawn(with_rich: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    if not with_rich:
-        monkeypatch.setitem(sys.modules, "rich.live", None)
-    monkeypatch.setenv("TERM", "xterm")
+def test_terminal_is_redrawn(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", "100")
     out = show(Terminal(), (10, busy(0, 0)), (11, busy(500, 100)))
-    if not with_rich:
-        first, second = out.split("\x1b[6A\x1b[J")
-        assert [line.split()[:2] for line in first.splitlines()] == [
-            ["the", "title"],
-            [],
-            ["node", "role"],
-            ["n1", "leader"],
-            ["n2", "follower"],
-            ["n3", "down"],
-        ]
-        assert "500" in second and "exit -9" in second
-    else:
-        assert all(text in out for text in ("the title", "leader", "exit -9", "500"))
+    first, second = out.split("\x1b[6A\x1b[J")
+    assert [line.split()[:2] for line in first.splitlines()] == [
+        ["the", "title"],
+        [],
+        ["node", "role"],
+        ["n1", "leader"],
+        ["n2", "follower"],
+        ["n3", "down"],
+    ]
+    assert "500" in second and "exit -9" in second
 
 
 @pytest.mark.parametrize(("columns", "lines"), [(80, 24), (40, 24), (80, 5)])
 def test_a_redraw_erases_every_row_that_it_drew(columns: int, lines: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(sys.modules, "rich.live", None)
     monkeypatch.setenv("COLUMNS", str(columns))
     monkeypatch.setenv("LINES", str(lines))
     answers = answers_of(status("n1", leader=None), "n2", "n3")
@@ -134,16 +126,7 @@ def test_a_redraw_erases_every_row_that_it_drew(columns: int, lines: int, monkey
     assert second.startswith(f"{len(rows)}A")
 
 
-def test_rich_shows_whole_process_ids_in_80_columns(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("TERM", "xterm")
-    monkeypatch.setenv("COLUMNS", "80")
-    with LiveTable(OutputWrapper(terminal := Terminal()), "the title") as picture:
-        picture.show(busy(0, 0, uptime_ms=754_000), {"n1": "1234567"})
-    assert "1234567" in terminal.getvalue() and "…" not in terminal.getvalue()
-
-
-def test_terminal_shows_why_there_is_no_leader(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(sys.modules, "rich.live", None)
+def test_terminal_shows_why_there_is_no_leader() -> None:
     out = show(Terminal(), (10, answers_of(status("n1", leader=None), "n2", "n3")))
     assert "! 1 of 3 voters answer, and a majority is 2." in out
 
