@@ -81,10 +81,8 @@ else:
         return partial(poller.poll, 0)
 
     def new_event_loop() -> asyncio.AbstractEventLoop:
-        """Return a loop of uvloop, or of asyncio if uvloop is not installed."""
-        try:
-            import uvloop
-        except ImportError:
-            return asyncio.new_event_loop()
+        """Return a loop of uvloop."""
+        import uvloop  # only nodes need it
+
         loop: asyncio.AbstractEventLoop = uvloop.new_event_loop()
         return loop

@@ -6,7 +6,6 @@ refused, because a wrong guess would change the text.
 
 from __future__ import annotations
 
-import contextlib
 import os
 import re
 from typing import Final
@@ -15,7 +14,6 @@ from django_keyspace.exceptions import ConfigurationError
 
 BYTES_MAX: Final = 1_000_000
 _UTF8_BOM: Final = b"\xef\xbb\xbf"
-_UTF16_BOMS: Final = (b"\xff\xfe", b"\xfe\xff")
 _COMMENT: Final = re.compile(rb"(#|;|//).*\s.*|[#;/]+")
 _CONTROL_CHARACTER: Final = re.compile(rb"[\0-\x08\x0e-\x1f]")
 
@@ -48,10 +46,6 @@ def decode_text(data: bytes, name: str) -> str:
     Raises:
         ConfigurationError: it is not UTF-8. The message begins with ``name``.
     """
-    if data.startswith(_UTF16_BOMS):
-        raise ConfigurationError(
-            f"{name} is not UTF-8 but UTF-16, as some editors and PowerShell write it. Save it as UTF-8."
-        )
     try:
         text = data.removeprefix(_UTF8_BOM).decode()
     except UnicodeDecodeError as error:
@@ -66,10 +60,7 @@ def decode_text(data: bytes, name: str) -> str:
 
 
 def plain_secret(secret: bytes) -> bytes:
-    """Return a secret without what editors add: a byte-order mark, UTF-16, spaces and line breaks at the ends."""
-    if secret.startswith(_UTF16_BOMS):
-        with contextlib.suppress(UnicodeDecodeError):  # random bytes may begin like this, too
-            secret = secret.decode("utf-16").encode()
+    """Return a secret without what editors add: a byte-order mark, and spaces and line breaks at the ends."""
     return secret.removeprefix(_UTF8_BOM).strip()
 
 

@@ -296,7 +296,8 @@ def test_logs_as_json() -> None:
 
 
 @pytest.mark.parametrize(
-    ("data", "words"), [("id = 'é'".encode("cp1252"), "is not UTF-8: line 1"), ("id = 'n1'".encode("utf-16"), "UTF-16")]
+    ("data", "words"),
+    [("id = 'é'".encode("cp1252"), "is not UTF-8: line 1"), ("id = 'n1'".encode("utf-16"), "Save it as UTF-8")],
 )
 def test_configuration_files_that_are_not_utf8(tmp_path: Path, data: bytes, words: str) -> None:
     (tmp_path / "node.toml").write_bytes(data)

@@ -22,7 +22,7 @@ _LIBRARIES: Final = {
     b"BZh": ("bz2",),
     b"\xfd7zXZ\0": ("lzma",),
     b"\x04\x22\x4d\x18": ("lz4.frame",),
-    b"\x28\xb5\x2f\xfd": ("compression.zstd", "backports.zstd", "zstandard", "pyzstd"),
+    b"\x28\xb5\x2f\xfd": ("compression.zstd", "backports.zstd"),
 }
 """The magic bytes of each format, with the modules that can read it."""
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import signal
 import socket
 import ssl
@@ -85,13 +84,7 @@ async def test_a_client_that_never_reads_is_dropped(setting: Setting, monkeypatc
 
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows does not report the end of the input")
-@pytest.mark.parametrize("loop", ["default", "asyncio"])
-def test_a_node_with_tls_waits_for_replies_but_not_for_idle_clients(
-    loop: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    if loop == "asyncio":
-        (tmp_path / "uvloop.py").write_text("raise ImportError")
-        monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+def test_a_node_with_tls_waits_for_replies_but_not_for_idle_clients(tmp_path: Path) -> None:
     certificates = Certificates(tmp_path)
     context = ssl.create_default_context(cafile=certificates.ca)
     with running_node(**PORTS, **certificates.node_options()) as node, contextlib.ExitStack() as stack:
