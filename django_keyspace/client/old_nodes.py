@@ -10,8 +10,6 @@ from django_keyspace._platform import steady_s
 class OldNodes:
     """The recent refusals of one operation, by caller. A caller is an object that stands for one location.
 
-    Callers are held weakly, so they must not be of a compiled class: those support no weak references.
-
     Arguments:
         retry_s: how long a refusal counts. After that, the node may have been upgraded.
     """

@@ -7,10 +7,8 @@ node has reached the last key. The ``clear`` that follows finds little to do.
 from __future__ import annotations
 
 import struct
-from contextlib import suppress
 from typing import Final
 
-from django_keyspace.exceptions import UnknownOperation
 from django_keyspace.operations import ops
 from django_keyspace.operations.partial_writes import PartialWrite
 from django_keyspace.operations.steps import Steps
@@ -26,17 +24,17 @@ def pack_slice(deleted: int, next_key: bytes | None) -> bytes:
 def clear_in_slices(database: int) -> Steps[int]:
     """Delete the evictable records of a database, and return their number. An error says how many are gone."""
     with PartialWrite("Keys deleted") as progress:
-        with suppress(UnknownOperation):  # a node of an earlier release runs all slices within the clear
-            start_key = b""
-            while True:
-                # The result is the number of deleted records, followed by the key to continue at. That key is empty at
-                # the end.
-                packed_result = yield from ops.clear_slice(database, start_key)
-                (deleted,) = _DELETED_COUNT.unpack_from(packed_result)
-                progress.done += deleted
-                start_key = packed_result[_DELETED_COUNT.size :]
-                if not start_key:
-                    break
+        start_key = b""
+        while True:
+            # The result is the number of deleted records, followed by the key to continue at. That key is empty at
+            # the end.
+            packed_result = yield from ops.clear_slice(database, start_key)
+            deleted: int
+            (deleted,) = _DELETED_COUNT.unpack_from(packed_result)
+            progress.done += deleted
+            start_key = packed_result[_DELETED_COUNT.size :]
+            if not start_key:
+                break
         # False keeps the non-evictable records.
         progress.done += yield from ops.clear(database, False)
     return progress.done

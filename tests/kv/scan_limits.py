@@ -1,4 +1,4 @@
-"""Makes small models take the paths of large ones, and plays a node that has no ``scan``."""
+"""Makes small models take the paths of large ones, and plays a node that refuses each scan for its size."""
 
 from __future__ import annotations
 
@@ -6,8 +6,7 @@ from typing import Any
 
 import pytest
 
-from django_keyspace.client.old_nodes import OldNodes
-from django_keyspace.exceptions import UnknownOperation
+from django_keyspace.exceptions import ValueTooLarge
 from django_keyspace.kv.queries import cursor, groups, matches, paged_reader, scans, slice_scan, slices
 from django_keyspace.operations import scan_walker, scanner, unwrap
 
@@ -27,7 +26,7 @@ SMALL_LIMITS = {
     "_SORTED_RUN_MAX": 3,
     "_SPARE_ROWS": 2,
 }
-READERS = ["store", "old node", "over the limit"]
+READERS = ["store", "pages", "over the limit"]
 """Over the limit, the store gives up each scan, and the client's pages are too many to read again."""
 
 
@@ -48,8 +47,7 @@ def use_reader(monkeypatch: pytest.MonkeyPatch, model: Any, reader: str) -> None
     if reader == "over the limit":
         monkeypatch.setattr(scans, "TIME_MS_MAX", 0)
         monkeypatch.setattr(paged_reader, "_COPIED_MAX", 0)
-    elif reader == "old node":
-        monkeypatch.setattr(scans, "_old_nodes", OldNodes(scans._old_nodes.retry_s))
+    elif reader == "pages":
         for name in ("_send_operation", "_asend_operation"):
             monkeypatch.setattr(model._storage(), name, _without_scan(getattr(model._storage(), name)))
 
@@ -57,7 +55,7 @@ def use_reader(monkeypatch: pytest.MonkeyPatch, model: Any, reader: str) -> None
 def _without_scan(send: Any) -> Any:
     def sending(*call: Any) -> Any:
         if unwrap(call)[0] == "scan":
-            raise UnknownOperation("There is no operation 'scan'.")
+            raise ValueTooLarge("The scan is too large.")
         return send(*call)
 
     return sending

@@ -11,7 +11,7 @@ from django_keyspace._utils.quoting import shown
 from django_keyspace.backend.config.options import Config
 from django_keyspace.backend.outages.delete_backlog import Failure, Slice
 from django_keyspace.backend.tagging.checking import latest_records
-from django_keyspace.exceptions import LocalError, NotSupported, UnknownOperation
+from django_keyspace.exceptions import LocalError
 from django_keyspace.operations import Call, ops
 from django_keyspace.operations.range_scans import SLICE_KEYS, RangeScan, delete_range
 from django_keyspace.operations.steps import Steps
@@ -126,11 +126,10 @@ class LateDeletes:
         return changed_keys
 
     def _find_revisions(self, failures: Sequence[Failure]) -> Steps[None]:
-        """Ask the node which revision it had reached at each failure, and store it there. An old node leaves it None."""
+        """Ask the node which revision it had reached at each failure, and store it there."""
         without_revision = [failure for failure in dict.fromkeys(failures) if failure.revision is None]
         if without_revision and self._config.is_remote:
             times_ms = [max(failure.at_ms + self._log_clock_offset_ms, 0) for failure in without_revision]
-            with contextlib.suppress(UnknownOperation, NotSupported):  # a node of an earlier release
-                revisions = yield from ops.revisions_at(times_ms)
-                for failure, revision in zip(without_revision, revisions, strict=True):
-                    failure.revision = revision
+            revisions = yield from ops.revisions_at(times_ms)
+            for failure, revision in zip(without_revision, revisions, strict=True):
+                failure.revision = revision

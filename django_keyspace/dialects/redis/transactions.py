@@ -17,8 +17,7 @@ from django_keyspace.dialects.redis.errors import VALUE_ERRORS, error_reply
 from django_keyspace.dialects.redis.protocol import NULL_ARRAY, OK, ErrorReply, RedisRequest
 from django_keyspace.dialects.redis.scripts import EVALS, LIBRARY, reply_from_lua
 from django_keyspace.dialects.redis.table import ALL_KEYS, Command, Context, NeedsIsolation, command
-from django_keyspace.dialects.redis.values import EVICTABLE
-from django_keyspace.exceptions import InvalidArgument, KeyspaceError, ScriptLimit, UnknownScript, ValueTooLarge
+from django_keyspace.exceptions import InvalidArgument, KeyspaceError, ScriptLimit, ValueTooLarge
 from django_keyspace.operations import BATCH_OPERATIONS_MAX, Call, Limits, ops
 from django_keyspace.operations.steps import Steps
 from django_keyspace.scripting import script_call, script_result
@@ -153,8 +152,8 @@ def _run_transaction(session: Session, queue: list[Queued], conditions: Conditio
         return (yield from isolated_steps)
     except ValueTooLarge as error:
         # The values did not fit in one reply. Commands such as STRLEN and EXISTS fetch whole values for a small reply,
-        # so they may still succeed in isolation, which runs beside the store. Writes must not run again, because a
-        # leader of release 0.2.0 has applied them despite the error.
+        # so they may still succeed in isolation, which runs beside the store. Writes must not run again, because they
+        # may have been applied despite the error.
         if any(spec.kind != "read" for spec, _ in queue):
             raise
         try:
@@ -178,11 +177,7 @@ def _run_with_scripts(session: Session, queue: list[Queued], conditions: Conditi
             if (source := scripts.get(digest)) is not None:
                 sources[digest] = source
         requests.append([b"evalsha", digest, *request[2:]] if spec.name in EVALS else request)
-    try:
-        return (yield from _call_isolation(session, "exec_scripts", (requests, conditions, session.flags, sources)))
-    except UnknownScript:
-        # The leader is too old to have the function exec_scripts.
-        raise InvalidArgument("scripts in a transaction need django-keyspace 0.4.0. Upgrade all nodes.") from None
+    return (yield from _call_isolation(session, "exec_scripts", (requests, conditions, session.flags, sources)))
 
 
 def _run_as_one_operation(session: Session, queue: list[Queued], conditions: Conditions) -> Steps[list[object] | None]:
@@ -245,9 +240,7 @@ def run_isolated(
     context: Context, requests: Sequence[RedisRequest], conditions: Conditions
 ) -> Steps[list[object] | None]:
     """Run commands atomically in ``isolation.py``. Returns their replies, or None if a condition does not hold."""
-    # Nodes of 0.2.0 take no flags, and write evictable records.
-    arguments = (requests, conditions) if context.flags == EVICTABLE else (requests, conditions, context.flags)
-    return _call_isolation(context, "exec", arguments)
+    return _call_isolation(context, "exec", (requests, conditions, context.flags))
 
 
 def _call_isolation(context: Context, method_name: str, arguments: Sequence[object]) -> Steps[list[object] | None]:

@@ -204,24 +204,6 @@ def test_a_computation_does_not_use_a_held_value_that_only_a_lagging_node_confir
     assert page == "missing"
 
 
-@on_node
-@pytest.mark.parametrize("is_async", [False, True])
-def test_a_node_that_refuses_conditional_reads_is_asked_only_once(cache: KeyspaceCache, is_async: bool) -> None:
-    cache.set("k", [PAGE])
-    do, refused = cache._send_operation, []
-
-    def old_node(*call: Any) -> Any:
-        if len(call) == 4:
-            refused.append(call)
-            raise InvalidArgument("Operation get takes database, key; 3 arguments came.")
-        return do(*call)
-
-    cache._read, cache._asend_operation = old_node, sync_to_async(old_node)
-    assert [asyncio.run(cache.aget("k")) if is_async else cache.get("k") for _ in range(4)] == [[PAGE]] * 4 and len(
-        refused
-    ) == 1
-
-
 def test_a_conditional_read_never_enters_the_log() -> None:
     call = ("get", 0, b"k", b"held")
     check_call(call, Limits())

@@ -74,10 +74,10 @@ def test_many_values_take_few_calls(work: Counter[str], repeats: int) -> None:
 
 
 @pytest.mark.slow
-def test_an_old_node_lists_only_the_beginning_of_each_value(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_paged_reader_lists_only_the_beginning_of_each_value(monkeypatch: pytest.MonkeyPatch) -> None:
     model = define(x=f.IntegerField(db_index=True))
     model.objects.bulk_create(model(x=n % 50) for n in range(7500))
-    use_reader(monkeypatch, model, "old node")
+    use_reader(monkeypatch, model, "pages")
     answers = between_calls(monkeypatch, model, lambda: None)
     assert model.objects.values("x").distinct().count() == 50
     assert 0 < repr(answers).count("ichanged") < 2500

@@ -18,8 +18,6 @@ from django.db.models import Count, Q
 from django.utils import timezone
 
 from django_keyspace import kv
-from django_keyspace.operations import Limits, check_call, scan_arguments
-from django_keyspace.operations.scanner import Scanner
 from django_keyspace.store.reads.queries import READS
 from tests.kv.conftest import Define
 from tests.kv.other_client import between_calls
@@ -93,7 +91,7 @@ def test_round_trips_and_bytes_received(define: Define, monkeypatch: pytest.Monk
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS[::6])
-@pytest.mark.parametrize("reader", ["store", "old node"])
+@pytest.mark.parametrize("reader", ["store", "pages"])
 def test_an_answer_was_true_at_some_moment(
     define: Define, monkeypatch: pytest.MonkeyPatch, seed: int, reader: str
 ) -> None:
@@ -225,7 +223,7 @@ def test_a_unique_index_lacks_the_objects_with_none(define: Define, monkeypatch:
     assert [each.x for each in model.objects.order_by("y", "x")[19:21]] == [None, 1]
 
 
-@pytest.mark.parametrize("reader", ["store", "old node"])
+@pytest.mark.parametrize("reader", ["store", "pages"])
 def test_many_unique_values_are_looked_up_together(
     define: Define, monkeypatch: pytest.MonkeyPatch, reader: str
 ) -> None:
@@ -288,22 +286,3 @@ def test_the_longest_list_is_one_scan(define: Define, monkeypatch: pytest.Monkey
     answers = between_calls(monkeypatch, model, lambda: cache.set("a", 1))
     assert model.objects.filter(x__in=range(21_000)).count() == 21
     assert len(answers) <= 3
-
-
-def test_a_node_that_lacks_packed_rows_still_gets_other_scans(define: Define, monkeypatch: pytest.MonkeyPatch) -> None:
-    shrink_pages(monkeypatch)
-    monkeypatch.delitem(scan_arguments._QUESTIONS, "keys_of_packed")
-    monkeypatch.delattr(Scanner, "keys_of_packed")
-    model = define(x=f.IntegerField(unique=True))
-    model.objects.bulk_create(model(x=n) for n in range(40))
-    storage = model._storage()
-    send = storage._send_operation
-
-    def check_like_a_node(*call: Any) -> Any:
-        check_call(call, Limits(), internal=True)
-        return send(*call)
-
-    monkeypatch.setattr(storage, "_send_operation", check_like_a_node)
-    assert len(model.objects.filter(x__in=range(30))) == 30
-    monkeypatch.delitem(READS, "list")  # the paged reader would need it
-    assert model.objects.filter(x__gt=9).count() == 30

@@ -52,21 +52,6 @@ async def test_frames_arrive_in_order_with_their_sender(started: Any) -> None:
     assert a.peers.entry_versions == {b.node: 5, c.node: 5}
 
 
-async def test_reports_of_disk_space_fit_the_release_of_the_receiver(started: Any) -> None:
-    a, b, c = Node("a"), Node("b", reads_crowded=False), Node("c", reads_crowded=False, reads_room=False)
-    await started(a, b, c)
-    for sender, receiver in ((a, b), (a, c), (b, a)):
-        await until_linked(sender, receiver)
-        sender.peers.send(receiver.node, ("room", 7, False, True))
-        sender.peers.send(receiver.node, ("ack", 1))
-        await until(lambda receiver=receiver: (receiver.runtime.received or [()])[-1][1:] == (("ack", 1),))
-    assert [[frame for _, frame in node.runtime.received[:-1]] for node in (a, b, c)] == [
-        [("room", 7, False, True)],
-        [("room", 7, False)],
-        [],
-    ]
-
-
 def append(size_bytes: int, number: int = 1) -> tuple[Any, ...]:
     entry = Entry(number, 1, 1, bytes(size_bytes))
     return (RAFT, *to_wire(AppendRequest("b", "a", 1, number - 1, 1 if number > 1 else 0, (entry,), 0)))

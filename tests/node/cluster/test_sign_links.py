@@ -37,15 +37,13 @@ async def test_signs_reach_the_members_that_read_them(
     def node(name: str, **options: Any) -> Node:
         return Node(name, **options, **{"tls": tls_of(certificates, name), "secret": b"s" * 32} if certificates else {})
 
-    a, b, earlier = node("a"), node("b"), node("c", reads_signs=False)
-    await started(a, b, earlier)
+    a, b = node("a"), node("b")
+    await started(a, b)
     await until_linked(a, b)
-    await until_linked(a, earlier)
     caplog.clear()
     always_busy(a)
     await until(lambda: len(b.runtime.received) > 3)
     assert set(b.runtime.received) == {(a.node, SIGN)}
-    assert not earlier.peers._sign_links and not earlier.runtime.received
     assert caplog.text == ""
 
 

@@ -10,12 +10,6 @@ from socket import create_connection
 
 import pytest
 
-from django_keyspace.dialects.redis.protocol import ErrorReply
-from django_keyspace.dialects.redis.session import Listener, Session
-from django_keyspace.dialects.redis.table import Context
-from django_keyspace.exceptions import UnknownScript
-from django_keyspace.operations import Limits
-from django_keyspace.operations.steps import run_steps
 from django_keyspace.testing import running_node
 from tests.node.redis.differential import DUMP, Client, outcome, pipelined, real  # noqa: F401
 from tests.node.redis.helpers import address_of
@@ -153,16 +147,6 @@ def test_a_transaction_runs_the_script_that_it_loads(ours: Client) -> None:
     digest = sha1(b"return 77").hexdigest()
     *_, replies = ours.send(*START, ["MULTI"], ["SCRIPT", "LOAD", "return 77"], ["EVALSHA", digest, "0"], ["EXEC"])
     assert replies == [digest.encode(), 77]
-
-
-def test_an_earlier_leader_refuses_scripts_in_a_transaction() -> None:
-    def execute(call: object) -> None:
-        raise UnknownScript("There is no function 'exec_scripts' in the scripts that are loaded.")
-
-    session = Session(Listener(None), str, Context(0, Limits(), int), lambda: False)
-    with pytest.raises(ErrorReply, match=r"EXECABORT .* Upgrade all nodes"):
-        for request in ([b"MULTI"], [b"EVAL", b"return 1", b"0"], [b"EXEC"]):
-            run_steps(session.execute(request), execute)
 
 
 def test_blocking_pops_do_not_wait(ours: Client) -> None:

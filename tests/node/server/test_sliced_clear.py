@@ -9,7 +9,7 @@ import pytest
 
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.client.remote import remote_engine
-from django_keyspace.exceptions import NoConnection, UnknownOperation
+from django_keyspace.exceptions import NoConnection
 from django_keyspace.operations import Call
 from django_keyspace.operations.sliced_clear import pack_slice
 from django_keyspace.testing import RunningNode, running_node
@@ -65,11 +65,6 @@ def test_a_database_without_durable_records_is_left_to_one_atomic_clear(
 ) -> None:
     cache.delete("session")
     assert remote_engine(node.location).execute("clear_slice", 0, b"") == pack_slice(0, None)
-    assert cache.clear() == KEYS
-
-
-def test_a_node_of_an_earlier_release_gets_one_request(cache: KeyspaceCache) -> None:
-    watch(cache, UnknownOperation("There is no operation 'clear_slice'."))
     assert cache.clear() == KEYS
 
 
