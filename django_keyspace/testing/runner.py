@@ -13,8 +13,6 @@ from django.test import runner
 
 from django_keyspace.testing.isolation import isolated_caches
 
-IsolatedParallelTestSuite = runner.ParallelTestSuite  # former name: Django's own suite now isolates its workers
-
 
 class IsolatedCachesMixin:
     """Overrides ``CACHES`` with temporary folders and nodes.
