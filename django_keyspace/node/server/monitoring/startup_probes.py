@@ -16,7 +16,7 @@ from typing import Any, Final
 from django_keyspace import __version__
 from django_keyspace.node.config import NodeConfig
 from django_keyspace.node.server.monitoring.http import HttpServer, Pages, http_socket
-from django_keyspace.node.server.monitoring.metrics import gauges_text, process_figures
+from django_keyspace.node.server.monitoring.metrics import gauges_text
 
 STARTING: Final = "The node is starting."
 DRAIN_S: Final = 0.5
@@ -78,7 +78,7 @@ class StartingPages:
         return self.reason() or STARTING
 
     def _metrics(self) -> str:
-        return gauges_text({"ready": 0, **process_figures()})
+        return gauges_text({"ready": 0})
 
     def _status(self) -> dict[str, Any]:
         return {
