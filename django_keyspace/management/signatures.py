@@ -13,14 +13,11 @@ from dataclasses import dataclass, field
 from time import monotonic
 from typing import Final
 
-from django.core.cache.backends.base import default_key_func
-
-from django_keyspace.backend.aliases import keyspace_cache
 from django_keyspace.backend.values.codec import resigned_payload, signing_key_index
 from django_keyspace.backend.values.collection_items import item_of, record_in
 from django_keyspace.exceptions import ConditionFailed, DamagedStore, InvalidArgument, WrongType
 from django_keyspace.management.output.tables import counted
-from django_keyspace.management.targets import Target, UnusedStore, target_from
+from django_keyspace.management.targets import Target, UnusedStore, site_prefix, target_from
 from django_keyspace.management.transfer.collection_copy import CollectionChanged, Words, portions, read_portion
 from django_keyspace.management.transfer.record_pages import Database, write_all
 from django_keyspace.operations import KEEP, Call
@@ -303,9 +300,3 @@ def _database_of(alias: str) -> Database | None:
     except UnusedStore:
         return None
     return Database(target.engine.execute, target.database)
-
-
-def site_prefix(alias: str) -> bytes:
-    """Return the prefix of the alias's keys in all versions. Other prefixes may belong to sites with other secrets."""
-    cache = keyspace_cache(alias)
-    return f"{cache.key_prefix}:".encode() if cache.key_func is default_key_func and not cache._makes_keys else b""

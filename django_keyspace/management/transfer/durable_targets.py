@@ -7,8 +7,7 @@ from dataclasses import dataclass
 
 from django_keyspace.backend.aliases import alias_config
 from django_keyspace.backend.writes.durable_writer import durable_flags, should_become_durable
-from django_keyspace.management.signatures import site_prefix
-from django_keyspace.management.targets import Target
+from django_keyspace.management.targets import Target, site_prefix
 from django_keyspace.management.transfer.record_pages import Database
 from django_keyspace.store.records.record import FLAGS_AT
 
