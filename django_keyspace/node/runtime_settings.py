@@ -6,12 +6,19 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from django_keyspace.node.raft import Config
-from django_keyspace.node.write_queue import BYTES_MAX, CALLS_MAX, GROUP_BYTES_MAX, GROUP_CALLS_MAX
 
 ELECTION_TIMEOUT_MS: Final = 400
 TICKS_PER_ELECTION: Final = 10
 STUCK_DISK_MS: Final = 2_000
 """A leader waits this long for its disk. That leaves time for an election within a client's default timeout."""
+CALLS_MAX: Final = 100_000
+"""The maximum number of queued and in-flight writes. More are refused with :class:`Overloaded`."""
+BYTES_MAX: Final = 256 * 1024 * 1024
+"""The maximum total size of their frames."""
+GROUP_CALLS_MAX: Final = 1_000
+"""A group of writes accepts no further proposal once it has this many calls."""
+GROUP_BYTES_MAX: Final = 8 * 1024 * 1024
+"""The size limit of a group, unless a single proposal is larger."""
 _MIB: Final = 1024 * 1024
 
 

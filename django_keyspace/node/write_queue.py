@@ -8,22 +8,14 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Sequence
 from time import monotonic
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
 from django_keyspace.exceptions import Overloaded
 from django_keyspace.node.bulk_writes import BulkWindow
 from django_keyspace.node.leases.grantor import Grantor
 from django_keyspace.node.leases.waiting_writes import Enter, WaitingWrites
+from django_keyspace.node.runtime_settings import BYTES_MAX, CALLS_MAX, GROUP_BYTES_MAX, GROUP_CALLS_MAX
 from django_keyspace.operations import Call
-
-CALLS_MAX: Final = 100_000
-"""The maximum number of queued and in-flight writes. More are refused with :class:`Overloaded`."""
-BYTES_MAX: Final = 256 * 1024 * 1024
-"""The maximum total size of their frames."""
-GROUP_CALLS_MAX: Final = 1_000
-"""A group accepts no further proposal once it has this many calls."""
-GROUP_BYTES_MAX: Final = 8 * 1024 * 1024
-"""The size limit of a group, unless a single proposal is larger."""
 
 Done = Callable[[list[Any]], None]
 """Receives one result, or one :class:`KeyspaceError`, for each call."""

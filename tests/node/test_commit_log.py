@@ -11,7 +11,7 @@ import pytest
 
 from django_keyspace.exceptions import LockTimeout, NoSpace, Overloaded, StorageError
 from django_keyspace.node.commit_log import GROUPS_MAX, LocalLog
-from django_keyspace.node.write_queue import GROUP_CALLS_MAX
+from django_keyspace.node.runtime_settings import GROUP_CALLS_MAX
 
 
 class FakeStore:

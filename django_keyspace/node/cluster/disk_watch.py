@@ -6,7 +6,7 @@ import logging
 from time import monotonic
 from typing import Final
 
-from django_keyspace.node.io.interfaces import Writer
+from django_keyspace.node.journal.writer import Writer
 
 logger = logging.getLogger("django_keyspace.node")
 

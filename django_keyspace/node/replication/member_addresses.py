@@ -17,7 +17,7 @@ from django_keyspace.exceptions import (
 from django_keyspace.node import raft as consensus
 from django_keyspace.node.identity import address_of, name_of
 from django_keyspace.node.io.clock import NodeClock
-from django_keyspace.node.replication.member_room import full_disks
+from django_keyspace.node.replication.disk_space import full_disks
 from django_keyspace.operations.results import MemberRow, Members
 
 logger = logging.getLogger("django_keyspace.node")

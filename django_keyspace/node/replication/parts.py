@@ -8,8 +8,9 @@ from random import Random
 
 from django_keyspace.node import raft as consensus
 from django_keyspace.node.io.clock import NodeClock
-from django_keyspace.node.io.interfaces import Links, Scheduler, Writer
+from django_keyspace.node.io.interfaces import Links, Scheduler
 from django_keyspace.node.journal import Journal
+from django_keyspace.node.journal.writer import Writer
 from django_keyspace.node.runtime_settings import RuntimeSettings
 from django_keyspace.node.state.snapshot_files import SnapshotStore
 from django_keyspace.node.state.state_machine import Machine
