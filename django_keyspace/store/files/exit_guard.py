@@ -12,13 +12,10 @@ from __future__ import annotations
 import functools
 import logging
 import os
-import signal
-import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
 from django_keyspace._platform.threads import DaemonThread
-from django_keyspace._utils.redirects import sandboxes
 from django_keyspace.exceptions import KeyspaceError
 
 if TYPE_CHECKING:
@@ -75,16 +72,6 @@ class ExitGuard:
             # One statement, so that another thread never sees the new process id beside the parent's stores.
             self.stores, self._pid = set(), os.getpid()
         return self.stores
-
-
-def ends_without_notice() -> bool:
-    """Return True in a daemonic child of ``multiprocessing``, such as a pool worker, that has no handler for SIGTERM.
-
-    Its parent terminates it on leaving ``with Pool()``, and at exit. Workers of parallel tests have nothing to keep.
-    """
-    current_process = getattr(sys.modules.get("multiprocessing.process"), "current_process", None)
-    is_daemon = current_process is not None and current_process().daemon
-    return is_daemon and not sandboxes and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL
 
 
 @functools.cache

@@ -13,6 +13,8 @@ from django_keyspace._platform import open_file, pwrite, sync_data, write_back_r
 
 STEP_BYTES: Final = 4 * 2**20
 """A cloud disk writes this much in about 30 milliseconds."""
+PIECE_BYTES: Final = 256 * 1024
+"""How much of a copy of a store is received from LMDB at once."""
 
 
 class PacedWriter:

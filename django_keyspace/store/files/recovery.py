@@ -1,4 +1,4 @@
-"""Drops the evictable records of a store that was rolled back: hides them at once, then deletes them in slices.
+"""Hides the evictable records of a store that was rolled back, until ``repair/dropped_records.py`` has deleted them.
 
 The lost writes may have invalidated any evictable record. Recovery raises the store's revision, and saves it as the *cutoff* in a
 *progress record*, along with the database and key at which the deletion continues. An evictable record with a revision below the
@@ -16,65 +16,12 @@ from django_keyspace.store.records.record import HEADER_BYTES, Flag, flags_and_r
 
 if TYPE_CHECKING:
     from django_keyspace.store.environment import Environment
-    from django_keyspace.store.writes.write_transaction import WriteContext
 
 PROGRESS_KEY: Final = b"\0recovery"
-_PROGRESS: Final = struct.Struct("<QH")
+PROGRESS: Final = struct.Struct("<QH")
 """The cutoff, and the database that the next slice begins in. The key that it begins at follows."""
-_VISITS_PER_DELETE: Final = 10
-"""Skipping a record takes about a tenth of the time of deleting one."""
 _EVICTABLE: Final = int(Flag.EVICTABLE)
 _LONG_AGO_MS: Final = 1
-
-
-def start_recovery(context: WriteContext) -> None:
-    """Drop all evictable records that are older than this transaction.
-
-    Replaces a recovery that a power cut has interrupted.
-    """
-    context.txn.put(PROGRESS_KEY, _PROGRESS.pack(context.revision, 0))
-
-
-def delete_slice(context: WriteContext, records_max: int) -> bytes | None:
-    """Delete the next dropped records, and save where to continue. The environment must have all databases open.
-
-    The slice ends after about ``records_max`` deletions, or when the transaction is out of time. Skipping a record counts as
-    a tenth of a deletion.
-
-    Returns:
-        The new progress record, or None if the recovery is complete.
-    """
-    txn = context.txn
-    progress = txn.get(PROGRESS_KEY)
-    if progress is None:
-        return None
-    cutoff, first_database = _PROGRESS.unpack_from(progress)
-    context.changed = True
-    visits_left = records_max * _VISITS_PER_DELETE
-    for database in sorted(evictable_counts(txn, context.environment)):
-        if database < first_database:
-            continue
-        cursor = txn.cursor(context.databases[database])
-        start_key = progress[_PROGRESS.size :] if database == first_database else b""
-        has_record = cursor.set_range(start_key) if start_key else cursor.first()
-        # Deleting moves the cursor to the next record. After the last one, its key is empty.
-        while has_record and (key := cursor.key()):
-            if visits_left <= 0:
-                progress = _PROGRESS.pack(cutoff, database) + key
-                txn.put(PROGRESS_KEY, progress)
-                return bytes(progress)
-            if _is_dropped(record := cursor.value(), cutoff):
-                touched_before = context.touched  # each piece counts as a record
-                context.account_drop(database, key, record)
-                has_record = cursor.delete()
-                visits_left -= _VISITS_PER_DELETE * (context.touched - touched_before)
-            else:
-                has_record = cursor.next()
-                visits_left -= 1
-            if context.is_out_of_time():
-                visits_left = 0
-    txn.delete(PROGRESS_KEY)
-    return None
 
 
 def evictable_counts(txn: Any, environment: Environment) -> dict[int, int]:
@@ -86,7 +33,8 @@ def evictable_counts(txn: Any, environment: Environment) -> dict[int, int]:
     return {number: count for number, count in counts.items() if count > 0}
 
 
-def _is_dropped(record: bytes, cutoff: int) -> bool:
+def is_dropped(record: bytes, cutoff: int) -> bool:
+    """Return whether a recovery with this cutoff drops a record."""
     flags, revision = flags_and_revision(record)
     return bool(flags & _EVICTABLE and revision < cutoff)
 
@@ -104,7 +52,7 @@ class Recovery:
     def __init__(self, environment: Environment, txn: Any) -> None:
         progress = txn.get(PROGRESS_KEY)
         self.is_pending = progress is not None
-        self.cutoff: int = _PROGRESS.unpack_from(progress)[0] if self.is_pending else 0
+        self.cutoff: int = PROGRESS.unpack_from(progress)[0] if self.is_pending else 0
         numbers = evictable_counts(txn, environment) if self.is_pending else {}
         self.handles = [environment.databases[number] for number in numbers]
 
@@ -131,7 +79,7 @@ class _Mask:
         return getattr(self.raw, name)
 
     def _expire_if_dropped(self, record: Any) -> Any:
-        if not record or not _is_dropped(record, self._recovery.cutoff):
+        if not record or not is_dropped(record, self._recovery.cutoff):
             return record
         *start, _, bucket = unpack_header(record)
         return pack_header(*start, _LONG_AGO_MS, bucket) + record[HEADER_BYTES:]

@@ -17,7 +17,8 @@ from django_keyspace._utils.checksum import crc32
 from django_keyspace.exceptions import DamagedStore
 from django_keyspace.store import pieces
 from django_keyspace.store.collections import pages
-from django_keyspace.store.collections.collection import checked_page, size_of
+from django_keyspace.store.collections.collection import checked_page
+from django_keyspace.store.records.collection_head import size_of
 from django_keyspace.store.records.record import FLAGS_AT, HEADER_BYTES, META_KEY, Flag, content_of
 from django_keyspace.store.repair.damaged_file import (
     DamagedFile,

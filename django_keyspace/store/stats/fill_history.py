@@ -17,7 +17,7 @@ from django_keyspace._platform import replace_file
 from django_keyspace.store.files.file_ownership import create_file
 
 if TYPE_CHECKING:
-    from django_keyspace.store.writable import WritableStore
+    from django_keyspace.store.stats.interfaces import LimitedStore
 
 HISTORY_FILE: Final = "keyspace.history"
 INTERVAL_S: Final = 60.0
@@ -33,7 +33,7 @@ class History:
         store: an open store.
     """
 
-    def __init__(self, store: WritableStore) -> None:
+    def __init__(self, store: LimitedStore) -> None:
         self._store = store
         self._next_due_s = monotonic()
 

@@ -14,7 +14,7 @@ from django_keyspace.store import pieces
 from django_keyspace.store.collections import pages
 from django_keyspace.store.records.record import deadline_of
 from django_keyspace.store.retention import leftovers
-from django_keyspace.store.stats.headroom import DEADLINE_BYTES, large_collections, sample_of
+from django_keyspace.store.retention.sampling import DEADLINE_BYTES, large_collections, sample_of
 
 if TYPE_CHECKING:
     from django_keyspace.store.environment import Environment
@@ -26,6 +26,11 @@ _SPREAD_MAX: Final = 4
 _OWNERS_MAX = 20_000
 """Counting this many values in pieces takes a few milliseconds. Not Final, because tests lower it."""
 _OWNERS_SAMPLED: Final = 512
+
+
+def live_bytes(txn: Any, environment: Environment) -> int:
+    """Return a store's used bytes without the leftovers. Writes free those when they need the room."""
+    return environment.used_bytes(txn) - leftover_bytes(txn, environment)
 
 
 def leftover_bytes(txn: Any, environment: Environment) -> int:
