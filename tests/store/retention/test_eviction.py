@@ -72,6 +72,22 @@ def test_among_few_large_records_those_in_use_stay(make_store: MakeStore) -> Non
     assert store.counters.evicted > 250
 
 
+def test_spared_records_of_low_worth_cost_no_valuable_ones(make_store: MakeStore) -> None:
+    store = make_store(max_bytes=8 * MIB)
+    store.spare_from_eviction(lambda database, key: key.startswith(b"marked"))
+    marked_keys = [b"marked%03d" % number for number in range(240)]
+    for key in marked_keys:
+        put(store, key, PAGE)
+    sessions = [b"a session%02d" % number for number in range(20)]  # a walk in key order would take these first
+    for key in sessions:
+        put(store, key, b"x" * 200)
+    number = 0
+    for _ in range(30):
+        number = fill(store, number, 0.1)
+        assert all(got(store, key) for key in sessions)
+    assert all(got(store, key) for key in marked_keys)
+
+
 def test_large_rarely_used_records_are_evicted_first(make_store: MakeStore) -> None:
     store = make_store()
     for number in range(2_000):
