@@ -59,7 +59,8 @@ def test_the_rows_that_deletions_leave_are_freed_alike_everywhere(log: str) -> N
 @pytest.mark.parametrize("log", ["bundled", "etcd"])
 def test_no_client_can_read_an_outdated_copy(log: str) -> None:
     counts = run_many(range(12), profile="read leases", log=log, tell=complain).counts
-    assert [kind for kind in leases.KINDS if not counts[kind]] == []
+    # The mix for etcd does not reorder messages, so no reply overtakes another.
+    assert {kind for kind in leases.KINDS if not counts[kind]} <= ({"lease:overtaken"} if log == "etcd" else set())
     assert counts["lease:read"] > 1_000
     assert counts["undecided"] == 0
 

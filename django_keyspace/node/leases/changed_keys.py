@@ -30,3 +30,12 @@ def changes_of(call: Call) -> list[Change]:
     if name == "batch" and is_culling_write(inner_calls):
         inner_calls = inner_calls[1:]  # this kind of cull is an eviction
     return [change for inner_call in inner_calls for change in changes_of(inner_call)]
+
+
+def entry_limit_of(call: Call) -> tuple[int, int] | None:
+    """Return the database and the ``MAX_ENTRIES`` of a write that culls, or None."""
+    call = unwrap_once(call)
+    if call[0] != "batch" or not is_culling_write(call[-1]):
+        return None
+    _, database, _, records_max, _ = call[-1][0]
+    return database, records_max

@@ -11,7 +11,7 @@ from random import Random
 from typing import Any, Final, Protocol
 
 from django_keyspace.exceptions import KeyspaceError
-from django_keyspace.node.leases.changed_keys import changes_of
+from django_keyspace.node.leases.changed_keys import changes_of, entry_limit_of
 from django_keyspace.node.leases.jobs import Jobs
 from django_keyspace.node.leases.marks import Mark, Marks
 from django_keyspace.operations import Call
@@ -30,6 +30,8 @@ AGING_MS: Final = 120_000
 """A mark is revoked after one to two such periods without a read."""
 STORE_PARTS: Final = 8
 """Marked records take at most one part in this many of the store, since they are not evicted."""
+ENTRIES_PARTS: Final = 4
+"""Likewise for a database's ``MAX_ENTRIES``. A cull would otherwise find only the values that were just written."""
 VERSION_BYTES: Final = HEADER_BYTES - 4
 """A record's header without its bucket, which a sweep changes without writing the key."""
 _ROUNDING_MS: Final = 1
@@ -164,7 +166,9 @@ class Grantor:
             mark = marks.by_key.get(key)
             if mark is None:
                 is_cached_value = _is_cached_value(key, record or held)
-                if not is_cached_value or not marks.popularity.count_read(key, now_ms) or self._mark_count >= MARKS_MAX:
+                if not is_cached_value or not marks.popularity.count_read(key, now_ms):
+                    continue
+                if self._mark_count >= MARKS_MAX or len(marks.by_key) >= marks.count_max:
                     continue
                 mark = marks.by_key[key] = Mark(self._last_write)
                 self._mark_count += 1
@@ -226,6 +230,8 @@ class Grantor:
         ready_ms = self._inherited_leases_end_ms
         has_revoked = False
         for call in calls:
+            if call[0] in ("batch", "once") and (entry_limit := entry_limit_of(call)):
+                self._limit_marks(*entry_limit, now_ms)
             for database, keys, prefix in changes_of(call):
                 marks = self._by_database.get(database)
                 if marks is None:
@@ -242,6 +248,15 @@ class Grantor:
         else:
             self._jobs.count_write(writer)
         return ready_ms
+
+    def _limit_marks(self, database: int, records_max: int, now_ms: int) -> None:
+        """Keep a database's marks to a share of its ``MAX_ENTRIES``, and revoke the newest of any others (rule 8)."""
+        marks = self._by_database.get(database)
+        if marks is None:
+            return
+        marks.count_max = records_max // ENTRIES_PARTS
+        while len(marks.by_key) > marks.count_max:
+            self._revoke(marks, next(reversed(marks.by_key)), may_be_in_use=marks.leases_end_ms > now_ms)
 
     def _revoke_keys(self, marks: Marks, keys: Sequence[bytes], now_ms: int) -> None:
         for key in keys:

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from django_keyspace.node.leases.popularity import Popularity
+from django_keyspace.operations.leases import MARKS_MAX
 
 REVOKED_KEPT: Final = 2_000
 """A client that has missed more revocations than this may have to drop all its copies (rule 8)."""
@@ -39,6 +40,7 @@ class Marks:
         by_key: the marks.
         leased_until_ms: for each revoked key, when the last lease on its copies ends. Oldest first.
         leases_end_ms: when the last lease that was granted on this database ends, with the margin for drift.
+        count_max: the most marks that this database may have.
     """
 
     def __init__(self, epoch: int) -> None:
@@ -46,6 +48,7 @@ class Marks:
         self.by_key: dict[bytes, Mark] = {}
         self.leased_until_ms: dict[bytes, int] = {}
         self.leases_end_ms = 0
+        self.count_max = MARKS_MAX
         self.popularity = Popularity()
         self.position = 0
         self._revoked: list[bytes] = []

@@ -150,7 +150,7 @@ def test_rule_4_a_write_waits_until_the_last_lease_has_ended(bench: Bench, chang
         ("prune", DATABASE, b"hotter"),
         ("clear", DATABASE + 1, True),
         ("atomic", ((DATABASE, ("present", b"hot")),), (("get", DATABASE, b"hot"), put(b"other"))),
-        ("batch", (("cull", DATABASE, (b"other",), 1, 0), put(b"other"))),
+        ("batch", (("cull", DATABASE, (b"other",), 100, 0), put(b"other"))),
     ],
     ids=["key", "database", "prefix", "cleared database", "only read", "eviction"],
 )
@@ -244,6 +244,15 @@ def test_rule_8_marks_are_bounded_in_number_and_size(bench: Bench, monkeypatch: 
     assert not bench.is_handed_out(b"c", reads=FIRST_READS)
     bench.wait_ms(put(b"large"))
     bench.mark(b"third", found=record(bytes(600)))
+
+
+def test_rule_8_marks_leave_room_for_a_cull(bench: Bench) -> None:
+    keys = [b"%d" % number for number in range(5)]
+    bench.mark(*keys)
+    culling = ("batch", (("cull", DATABASE, (b"new",), 2 * grantor.ENTRIES_PARTS, 3), put(b"new")))
+    assert bench.wait_ms(culling) == 0
+    assert [bench.is_handed_out(key, reads=FIRST_READS) for key in keys] == [True, True, False, False, False]
+    assert bench.wait_ms(put(keys[-1])) > 0, "a lease from before the revocation still covers it"
 
 
 def test_rule_8_an_unused_mark_is_revoked_and_not_just_forgotten(bench: Bench) -> None:
