@@ -29,9 +29,8 @@ def clear_in_slices(database: int) -> Steps[int]:
             # The result is the number of deleted records, followed by the key to continue at. That key is empty at
             # the end.
             packed_result = yield from ops.clear_slice(database, start_key)
-            deleted: int
             (deleted,) = _DELETED_COUNT.unpack_from(packed_result)
-            progress.done += deleted
+            progress.done += int(deleted)
             start_key = packed_result[_DELETED_COUNT.size :]
             if not start_key:
                 break
