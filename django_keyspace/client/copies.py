@@ -111,10 +111,9 @@ class Copies:
             reads_by_key[key] = reads_by_key.get(key, 0) + 1
         return records
 
-    @property
     def wants_renewal(self) -> bool:
-        """Whether a write should ask for a lease too. A read always asks, so that the node counts it."""
-        return bool(self._epoch.copies) and self._boot_ns() >= self._next_renewal_ns
+        """Return whether the next call should ask for a lease, even if it cannot bring a new copy."""
+        return self._boot_ns() >= self._next_renewal_ns and bool(self._epoch.copies)
 
     @property
     def has_unreported_reads(self) -> bool:

@@ -3,15 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, Final
 
 from django_keyspace.client import consistency
 from django_keyspace.client.copies import Asked, Copies
 from django_keyspace.client.embedded import Engine
 from django_keyspace.client.remote import RemoteEngine
 from django_keyspace.operations import UNCHANGED, WRITES
+from django_keyspace.operations.provisional import LOOKUPS
 from django_keyspace.protocol.link import NameWithExtra
 from django_keyspace.store.records.tag_records import CHECK_TAGS, RESERVED_PREFIX
+
+_SLOTS: Final = 65_521
+"""An engine remembers, by the hash of their first key, whether so many reads have found their records.
+
+A read that is likely to miss goes straight to the node, without the question. A wrong guess only costs a round trip.
+"""
 
 
 class LeasedEngine:
@@ -35,22 +42,57 @@ class LeasedEngine:
         held_record: Callable[[bytes], bytes | None],
     ) -> None:
         self.engine = engine
-        self.read = self.write = self.execute
+        self.read = self.execute
+        self.write = self._write
         self.close = engine.close
         self._held_record = held_record
         self._remote = remote
         self._database = database
         self._copies = copies
+        self._was_found = bytearray(_SLOTS)
 
     def execute(self, name: str, *arguments: Any) -> Any:
         """Run an operation. Raises KeyspaceError."""
-        is_lookup = name in ("get", "get_many") and arguments[0] == self._database
-        if is_lookup:
+        if name not in LOOKUPS or arguments[0] != self._database or not arguments[1]:
+            if self._is_worth_asking(name):
+                return self._ask(name, arguments)
+            return self.engine.execute(name, *arguments)
+        is_get = name == "get"
+        slot = hash(arguments[1] if is_get else arguments[1][0]) % _SLOTS
+        if self._was_found[slot] or self._copies.wants_renewal():
             result = self._from_memory(name, arguments[1])
             if result is not None:
                 return result
-        elif not self._is_worth_asking(name):
-            return self.engine.execute(name, *arguments)
+            result = self._ask(name, arguments)
+        else:
+            result = self.engine.execute(name, *arguments)
+        self._was_found[slot] = result is not None if is_get else None not in result
+        return result
+
+    async def aexecute(self, name: str, *arguments: Any) -> Any:
+        """Async version of :meth:`execute`."""
+        if name not in LOOKUPS or arguments[0] != self._database or not arguments[1]:
+            if self._is_worth_asking(name):
+                return await self._aask(name, arguments)
+            return await self.engine.aexecute(name, *arguments)
+        is_get = name == "get"
+        slot = hash(arguments[1] if is_get else arguments[1][0]) % _SLOTS
+        if self._was_found[slot] or self._copies.wants_renewal():
+            result = self._from_memory(name, arguments[1])
+            if result is not None:
+                return result
+            result = await self._aask(name, arguments)
+        else:
+            result = await self.engine.aexecute(name, *arguments)
+        self._was_found[slot] = result is not None if is_get else None not in result
+        return result
+
+    def _write(self, name: str, *arguments: Any) -> Any:
+        """Fast path: :meth:`execute` for a write."""
+        return self._ask(name, arguments) if self._copies.wants_renewal() else self.engine.execute(name, *arguments)
+
+    def _ask(self, name: str, arguments: Sequence[Any]) -> Any:
+        """Run a call that carries the question, and apply its grant."""
         asking = NameWithExtra(name)
         asking.call, asked = self._copies.ask(must_report=name == "status")
         result = self.engine.execute(asking, *arguments)
@@ -58,15 +100,8 @@ class LeasedEngine:
             self._apply(asked, asking, arguments, result)
         return result
 
-    async def aexecute(self, name: str, *arguments: Any) -> Any:
-        """Async version of :meth:`execute`."""
-        is_lookup = name in ("get", "get_many") and arguments[0] == self._database
-        if is_lookup:
-            result = self._from_memory(name, arguments[1])
-            if result is not None:
-                return result
-        elif not self._is_worth_asking(name):
-            return await self.engine.aexecute(name, *arguments)
+    async def _aask(self, name: str, arguments: Sequence[Any]) -> Any:
+        """Async version of :meth:`_ask`."""
         asking = NameWithExtra(name)
         asking.call, asked = self._copies.ask(must_report=name == "status")
         result = await self.engine.aexecute(asking, *arguments)
@@ -85,7 +120,7 @@ class LeasedEngine:
             copies.hits += 1
         else:
             result = copies.get_many(key_or_keys)
-            if not result:
+            if result is None:
                 return None
             # As on the node, the package's own reads of tag records do not count.
             if not key_or_keys[-1].startswith(RESERVED_PREFIX):
@@ -103,7 +138,7 @@ class LeasedEngine:
     def _is_worth_asking(self, name: str) -> bool:
         """Return whether a call that looks up no key should carry the question too."""
         if name in WRITES:
-            return self._copies.wants_renewal
+            return self._copies.wants_renewal()
         return name == "status" and self._copies.has_unreported_reads  # its hit ratio should include them
 
     def _apply(self, asked: Asked, asking: NameWithExtra, arguments: Sequence[Any], result: Any) -> None:

@@ -264,7 +264,7 @@ def test_rule_20_reads_from_memory_are_reported_now_and_then(holder: Holder) -> 
 def test_only_a_client_with_copies_and_an_aging_lease_wants_a_renewal(holder: Holder) -> None:
     def wants_renewal() -> bool:
         question, _ = holder.copies.ask()
-        assert question[4] == holder.copies.wants_renewal
+        assert question[4] == holder.copies.wants_renewal()
         return question[4]
 
     holder.run(LEASE_MS)

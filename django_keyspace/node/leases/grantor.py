@@ -36,6 +36,7 @@ VERSION_BYTES: Final = HEADER_BYTES - 4
 """A record's header without its bucket, which a sweep changes without writing the key."""
 _ROUNDING_MS: Final = 1
 """The clock is read in whole milliseconds."""
+_USUAL_WRITES: Final = frozenset({"set", "incr", "delete"})
 _EVICTABLE: Final = int(Flag.EVICTABLE)
 _EVICTABLE_OR_LOCK: Final = int(Flag.EVICTABLE | Flag.LEASE)
 
@@ -222,6 +223,9 @@ class Grantor:
         """
         if not self._by_database and not self._inherited_leases_end_ms:
             return 0  # Fast path: no client asks for leases.
+        if len(calls) == 1 and not self._inherited_leases_end_ms and self._writes_one_unread_key(calls[0]):
+            self._jobs.count_write(writer)
+            return 0
         now_ms = self._now_ms()
         if now_ms >= self._next_aging_ms:
             self._age(now_ms)
@@ -248,6 +252,17 @@ class Grantor:
         else:
             self._jobs.count_write(writer)
         return ready_ms
+
+    def _writes_one_unread_key(self, call: Call) -> bool:
+        """Fast path: return whether a write is one of the usual ones, and its key is neither marked nor counted."""
+        write = call[5] if call[0] == "once" else call
+        if write[0] not in _USUAL_WRITES:
+            return False
+        marks = self._by_database.get(write[1])
+        if marks is None:
+            return True
+        key = write[2]
+        return key not in marks.by_key and key not in marks.leased_until_ms and not marks.popularity.knows(key)
 
     def _limit_marks(self, database: int, records_max: int, now_ms: int) -> None:
         """Keep a database's marks to a share of its ``MAX_ENTRIES``, and revoke the newest of any others (rule 8)."""

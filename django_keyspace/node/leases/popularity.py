@@ -34,6 +34,10 @@ class Popularity:
         self._reads[key] = reads
         return False
 
+    def knows(self, key: bytes) -> bool:
+        """Return whether :meth:`count_write` has anything to do for a key."""
+        return key in self._reads or key in self._rewritten_ms
+
     def count_write(self, key: bytes, now_ms: int, *, was_marked: bool) -> None:
         """Start a key's count again, and remember it as rewritten if it was being read."""
         was_counted = self._reads.pop(key, None) is not None
