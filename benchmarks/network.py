@@ -24,6 +24,8 @@ from benchmarks.figures import percentile
 from benchmarks.servers import Workspace
 
 BACKENDS = "redis,redis-tracking,redis-synced,memcached,node,cluster"
+WITHOUT_THREADS = {"redis-tracking"}
+"""Pages fail with these backends if many threads share a connection pool."""
 IDLE_PROBES = 30
 
 
@@ -42,7 +44,8 @@ def measure(names: list[str], options: argparse.Namespace) -> dict[str, Any]:
             plan = whole_site.Plan(
                 "shop", options.workers, threads, clients, options.warm, options.rounds, options.seconds
             )
-            with whole_site.warm_sites("gunicorn", running, plan, workspace) as sites, network.probing() as probed_ms:
+            served = {name: peer for name, peer in running.items() if threads == 1 or name not in WITHOUT_THREADS}
+            with whole_site.warm_sites("gunicorn", served, plan, workspace) as sites, network.probing() as probed_ms:
                 found[phase] = whole_site.measure(sites, running, plan)
             trips_ms[phase] = probed_ms
     found["round trip"] = {
@@ -59,9 +62,10 @@ def show(found: dict[str, Any], clients: int) -> None:
     print(f"\n| | Median, ms | p99, ms | Requests timed | Pages per processor second, {clients} clients |")
     print(f"|---|{'---:|' * 4}")
     for name, row in found["few clients"].items():
-        pages = 1e6 / found["many clients"][name]["server_us"]
+        busy_row = found["many clients"].get(name)
+        pages = f"{1e6 / busy_row['server_us']:,.0f}" if busy_row else ""
         print(
-            f"| {peers.TITLES[name]} | {row['median_ms']:.1f} | {row['p99_ms']:.1f} | {row['requests']:,} | {pages:,.0f} |"
+            f"| {peers.TITLES[name]} | {row['median_ms']:.1f} | {row['p99_ms']:.1f} | {row['requests']:,} | {pages} |"
         )
 
 
