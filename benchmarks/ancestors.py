@@ -129,7 +129,7 @@ def _versions(name: str) -> dict[str, str]:
 
 
 def _close(subjects: dict[str, Subject]) -> None:
-    from django_keyspace.store import registry
+    from django_keyspace.store.stores import registry
 
     for subject in subjects.values():
         subject.close()

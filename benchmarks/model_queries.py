@@ -151,7 +151,7 @@ def _medians_ms(name: str, subjects: list[Any], number: int) -> list[float]:
 def main(sizes: list[int]) -> None:
     """Print a table for each number of players."""
     from django_keyspace import kv
-    from django_keyspace.store import registry
+    from django_keyspace.store.stores import registry
 
     with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as stack:
         stack.callback(registry.shutdown_all)

@@ -23,7 +23,8 @@ from django_keyspace._platform import IS_WINDOWS
 from django_keyspace.backend import alias_state
 from django_keyspace.exceptions import NotSupported
 from django_keyspace.kv import registry as models
-from django_keyspace.store import forget_store, registry
+from django_keyspace.store import forget_store
+from django_keyspace.store.stores import registry
 from tests.support import cleanup, left_out, memory_folder, quick
 
 PROMISED_ON_WINDOWS = {

@@ -160,5 +160,5 @@ def test_a_cache_in_a_folder_imports_less_than_a_third_of_the_package(tmp_path: 
     printed = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, text=True, check=True).stdout
     imported = {Path(line).resolve() for line in printed.splitlines()}
     package = set((ROOT / "django_keyspace").rglob("*.py"))
-    assert ROOT / "django_keyspace" / "store" / "store.py" in imported
+    assert ROOT / "django_keyspace" / "store" / "stores" / "standalone.py" in imported
     assert count_lines(imported) < count_lines(package) / 3

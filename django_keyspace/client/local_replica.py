@@ -30,7 +30,7 @@ from django_keyspace.protocol.addresses import SOCKET_FILE, Endpoint
 from django_keyspace.protocol.name_lookup import look_up
 from django_keyspace.protocol.security import Security
 from django_keyspace.store import StoreOptions, clock, forget_store, open_store
-from django_keyspace.store.environment import RecordCache
+from django_keyspace.store.environment.environment import RecordCache
 from django_keyspace.store.files.closed_descriptors import map_file
 from django_keyspace.store.files.folder import boot_id
 from django_keyspace.store.files.staleness_record import (
@@ -42,7 +42,7 @@ from django_keyspace.store.files.staleness_record import (
     Freshness,
     unpack,
 )
-from django_keyspace.store.read_only import ReadOnlyStore
+from django_keyspace.store.stores.read_only import ReadOnlyStore
 
 logger = logging.getLogger("django_keyspace.replica")
 

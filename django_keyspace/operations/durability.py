@@ -88,7 +88,7 @@ def waits_for_sync(rule: SyncRule, call: Call, has_changed_non_evictable: bool =
     if rule is SyncRule.NEVER:
         return call == SYNCHRONIZE
     if call[0] == "incr" and _is_in_models_database(call):
-        return False  # it reserves automatic ids, which a power cut does not repeat: see store/writes/sequences.py
+        return False  # it reserves automatic ids, which a power cut does not repeat: see store/tables/sequences.py
     if rule is SyncRule.CACHE:
         return has_changed_non_evictable or _writes_objects(call)
     return changes_data(call)

@@ -18,7 +18,7 @@ from django_keyspace.store.reads.queries import range_digest
 from django_keyspace.store.records.record import deadline_of, revision_of
 
 if TYPE_CHECKING:
-    from django_keyspace.store.environment import Environment
+    from django_keyspace.store.environment.environment import Environment
 
 Condition = tuple[Any, ...]
 _CHANGE_BYTES: Final = 128

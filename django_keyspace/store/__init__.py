@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from django_keyspace.store.base import BaseStore
 from django_keyspace.store.options import Counters, StoreOptions
-from django_keyspace.store.registry import forget_store, open_store, shutdown_all
-from django_keyspace.store.store import Store
-from django_keyspace.store.writable import WritableStore
+from django_keyspace.store.stores.base import BaseStore
+from django_keyspace.store.stores.registry import forget_store, open_store, shutdown_all
+from django_keyspace.store.stores.standalone import Store
+from django_keyspace.store.stores.writable import WritableStore
 
 __all__ = [
     "BaseStore",

@@ -10,8 +10,8 @@ import pytest
 from django_keyspace.client import embedded
 from django_keyspace.client.embedded import EmbeddedEngine
 from django_keyspace.store import forget_store, open_store
-from django_keyspace.store import store as store_module
 from django_keyspace.store.stats.slow_calls import read_folder
+from django_keyspace.store.stores import standalone as store_module
 
 
 def test_slow_calls_are_recorded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -80,7 +80,7 @@ def make_app(folder: Path) -> Any:
         """Signal the worker when it next holds the writer lock. Its handler then sleeps, as in a soft shutdown."""
         from celery.signals import worker_shutting_down
 
-        from django_keyspace.store.concurrency import locking
+        from django_keyspace.store.environment import locking
 
         def is_handled() -> bool:
             if "handler" in (folder / "starts").read_text():

@@ -15,7 +15,7 @@ from django_keyspace.backend import KeyspaceCache
 from django_keyspace.backend.alias_state import forget_alias_states
 from django_keyspace.client.consistency import session
 from django_keyspace.client.local_replica import Replica
-from django_keyspace.store.retention.access_frequency import USAGE_FILE, Usage
+from django_keyspace.store.environment.access_frequency import USAGE_FILE, Usage
 from django_keyspace.testing import RunningCluster, running_cluster, running_node
 
 from .conftest import SECRET

@@ -25,7 +25,7 @@ from django_keyspace.operations import KEY_BYTES_MAX
 from django_keyspace.protocol.addresses import SOCKET_FILE
 from django_keyspace.protocol.security import make_security
 from django_keyspace.store import StoreOptions, open_store
-from django_keyspace.store.records.key_limit import STORED_KEY_BYTES_MAX
+from django_keyspace.store.writes.key_limit import STORED_KEY_BYTES_MAX
 from django_keyspace.testing import running_node
 from django_keyspace.testing.cluster import RunningCluster, await_found, running_cluster
 from tests.node.etcd.servers import RealEtcd

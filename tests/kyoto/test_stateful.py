@@ -17,7 +17,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from django_keyspace.kyoto import KyotoTycoon, ProtocolError, Queue
 from django_keyspace.store import StoreOptions, clock, forget_store, open_store
-from django_keyspace.store import store as store_module
+from django_keyspace.store.stores import standalone as store_module
 from tests.kyoto.expectations import NEVER
 
 START_MS = 1_800_000_000_000

@@ -17,7 +17,7 @@ from django.core.management.base import CommandError
 from django_keyspace.client.embedded import EmbeddedEngine, Engine
 from django_keyspace.client.remote import remote_engine
 from django_keyspace.store import open_store
-from django_keyspace.store.registry import forget_store
+from django_keyspace.store.stores.registry import forget_store
 from django_keyspace.testing import RunningCluster, RunningNode, running_cluster, running_node
 
 CLUSTER = pytest.param("cluster", marks=[pytest.mark.slow, pytest.mark.node])

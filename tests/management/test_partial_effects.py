@@ -13,7 +13,7 @@ from django.core.cache import caches
 from django_keyspace.exceptions import LockTimeout
 from django_keyspace.management.output.progress import Progress
 from django_keyspace.management.targets import target_from
-from django_keyspace.store.retention import clearing
+from django_keyspace.store.stores import clearing
 from tests.kv.samples import Note
 from tests.management.conftest import alias_at, run
 

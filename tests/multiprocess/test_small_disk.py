@@ -18,8 +18,8 @@ import pytest
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.exceptions import NoSpace
 from django_keyspace.store import Store
-from django_keyspace.store.maintenance import Maintenance
-from django_keyspace.store.retention import clearing
+from django_keyspace.store.stores import clearing
+from django_keyspace.store.stores.maintenance import Maintenance
 from tests.store import helpers
 
 MIB = 1 << 20

@@ -10,7 +10,7 @@ import pytest
 
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.exceptions import NoSpace
-from django_keyspace.store.maintenance import Maintenance
+from django_keyspace.store.stores.maintenance import Maintenance
 
 MIB = 1 << 20
 

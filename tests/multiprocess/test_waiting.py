@@ -10,7 +10,7 @@ from time import monotonic, sleep
 import pytest
 
 from django_keyspace.exceptions import LockTimeout
-from django_keyspace.store.concurrency.locking import LockClosed, WriterLock
+from django_keyspace.store.environment.locking import LockClosed, WriterLock
 
 
 def _wait_until_stopped(actor) -> None:

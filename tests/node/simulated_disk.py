@@ -23,7 +23,7 @@ import lmdb
 
 from django_keyspace.node.data_folder import STORE_FOLDER
 from django_keyspace.node.process import RunningNode
-from django_keyspace.store import environment
+from django_keyspace.store.environment import environment
 from django_keyspace.store.files.folder import CHECKPOINT_FILE, DATA_FILE, STATE_FILE
 from tests.support.waiting import await_condition
 

@@ -33,7 +33,7 @@ from django_keyspace.node.process import free_ports
 from django_keyspace.operations import MODELS_BASE
 from django_keyspace.store import Store, StoreOptions, open_store
 from django_keyspace.store.files.folder import DATA_FILE, FAILED_SYNC_FILE
-from django_keyspace.store.registry import forget_store
+from django_keyspace.store.stores.registry import forget_store
 from tests.node.simulated_disk import Disk, replace_syncs, running_on_a_disk
 from tests.store.helpers import val
 from tests.support.waiting import WAIT_S, await_condition

@@ -17,12 +17,12 @@ from django_keyspace._platform import IS_WINDOWS
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.exceptions import KeyTooLong, StorageError
 from django_keyspace.store import Store
-from django_keyspace.store.environment import Environment
+from django_keyspace.store.environment.access_frequency import USAGE_FILE
+from django_keyspace.store.environment.environment import Environment
 from django_keyspace.store.files.checkpoint_file import read_checkpoint
 from django_keyspace.store.files.folder import CHECKPOINT_FILE, DATA_FILE, STATE_FILE
-from django_keyspace.store.records.key_limit import STORED_KEY_BYTES_MAX
 from django_keyspace.store.repair.salvage import salvage
-from django_keyspace.store.retention.access_frequency import USAGE_FILE
+from django_keyspace.store.writes.key_limit import STORED_KEY_BYTES_MAX
 from tests.store.files.helpers import cut_power, make
 from tests.store.helpers import MIB, got, put, val
 from tests.support.doc_pages import ROOT

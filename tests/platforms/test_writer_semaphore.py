@@ -39,7 +39,7 @@ clock.log_time = lambda *arguments: pause() or log_time(*arguments)
 put(store, b"theirs")
 """
 IN_AN_OPENING = f"""{OPEN}
-from django_keyspace.store.environment import Environment
+from django_keyspace.store.environment.environment import Environment
 
 def check_format(self):
     with self.lmdb.begin(write=True):

@@ -24,7 +24,7 @@ from django_keyspace.scripting import script_call, script_result
 from django_keyspace.scripting.threads import ScriptThreads
 from django_keyspace.store import Store
 from django_keyspace.store.records.record import Flag
-from django_keyspace.store.retention import clearing
+from django_keyspace.store.stores import clearing
 from django_keyspace.testing import NodeDidNotStart, RunningNode, running_node
 from tests.scripting.conftest import LONG_MS
 

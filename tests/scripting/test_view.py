@@ -13,8 +13,8 @@ from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.scripting import view as view_module
 from django_keyspace.scripting.view import ViewTransaction
 from django_keyspace.store import Store
+from django_keyspace.store.tables.write_transaction import WriteContext
 from django_keyspace.store.writes.apply import apply
-from django_keyspace.store.writes.write_transaction import WriteContext
 
 KEYS = st.sampled_from([b"a", b"ab", b"abc", b"b", b"ba", b"c", b"\xff", b"\xff\xff"])
 PREFIXES = st.sampled_from([b"", b"a", b"ab", b"b", b"\xff", b"z"])

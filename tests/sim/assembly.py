@@ -17,9 +17,9 @@ from django_keyspace.node.runtime_settings import RuntimeSettings
 from django_keyspace.node.state.entries import ENTRY_VERSION
 from django_keyspace.node.state.startup import open_state
 from django_keyspace.node.state.state_machine import Machine
-from django_keyspace.store import StoreOptions, clock, pieces, writable
-from django_keyspace.store.retention import leftovers
-from django_keyspace.store.writes import deduplication
+from django_keyspace.store import StoreOptions, clock
+from django_keyspace.store.stores import writable
+from django_keyspace.store.tables import deduplication, leftovers, pieces
 from tests.sim.clients import use_time_of
 from tests.sim.leases import with_long_leases
 from tests.sim.profiles import Plan
@@ -36,7 +36,7 @@ BUSY_TICKS = 60
 
 
 class PlainCopy:
-    """A copy of a store as it is now, without a thread: see :class:`~django_keyspace.store.files.backup.StoreCopy`."""
+    """A copy of a store as it is now, without a thread: see :class:`~django_keyspace.store.stores.backup.StoreCopy`."""
 
     def __init__(self, store: Any, read: Callable[[Any], Any]) -> None:
         self.facts: Any = None

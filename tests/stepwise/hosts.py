@@ -25,7 +25,7 @@ from django_keyspace.node.server.tls_listener import listen_without_server
 from django_keyspace.node.state.state_machine import Machine
 from django_keyspace.operations import Call, unwrap_once
 from django_keyspace.scripting import runner
-from django_keyspace.store import writable
+from django_keyspace.store.stores import writable
 from tests.sim.assembly import PlainCopy
 from tests.sim.clock import SimClock
 from tests.sim.disk import SimDisk

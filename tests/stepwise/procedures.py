@@ -13,8 +13,8 @@ from django_keyspace.operations.sliced_clear import clear_in_slices
 from django_keyspace.scripting import script_call
 from django_keyspace.scripting.runner import FREE_ATTEMPTS
 from django_keyspace.scripting.values import decode
-from django_keyspace.store import pieces
-from django_keyspace.store.retention import clearing, leftovers
+from django_keyspace.store.stores import clearing
+from django_keyspace.store.tables import leftovers, pieces
 from tests.node.replicas import incr, put, val
 from tests.stepwise.client import Client
 from tests.stepwise.clusters import Cluster, EtcdCluster

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from django_keyspace.store import clock
-from django_keyspace.store import store as store_module
+from django_keyspace.store.stores import standalone as store_module
 
 
 class Clocks:

@@ -6,10 +6,10 @@ from contextlib import AbstractContextManager
 from typing import Any
 from unittest import mock
 
-from django_keyspace.store import BaseStore, Store, StoreOptions, pieces
-from django_keyspace.store.collections.pages import OWNERS, address_of, id_of
+from django_keyspace.store import BaseStore, Store, StoreOptions
 from django_keyspace.store.records.record import HEADER_BYTES, Flag, ValueType, flags_and_bucket
-from django_keyspace.store.retention import leftovers
+from django_keyspace.store.tables import leftovers, pieces
+from django_keyspace.store.tables.pages import OWNERS, address_of, id_of
 
 EVICTABLE = int(Flag.EVICTABLE)
 MIB = 2**20

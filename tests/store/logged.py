@@ -11,7 +11,7 @@ import pytest
 
 from django_keyspace.operations import LEFTOVERS_SINCE, SESSION_ID_BYTES
 from django_keyspace.store import StoreOptions
-from django_keyspace.store.replicated import ReplicatedStore
+from django_keyspace.store.stores.replicated import ReplicatedStore
 from tests.store.helpers import MIB, val
 from tests.store.strategies import START_MS
 

@@ -92,7 +92,7 @@ def test_frozen_time_counts_while_it_is_frozen_and_is_not_stored(
         shift_ms = [years * 365 * 24 * HOUR_MS]
         with monkeypatch.context() as patch:  # as freezegun and time-machine do it
             patch.setattr("time.time_ns", lambda shift=shift_ms: real_ns() + shift[0] * 1_000_000)
-            patch.setattr("django_keyspace.store.store.time_ns", time.time_ns)
+            patch.setattr("django_keyspace.store.stores.standalone.time_ns", time.time_ns)
             put(store, b"k", b"v", 300_000)
             assert got(store, b"k") == b"v"
             assert abs(store.read("ttl", 0, b"k") - 300_000) < 10_000

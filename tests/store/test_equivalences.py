@@ -12,10 +12,10 @@ from django_keyspace.exceptions import ValueTooLarge
 from django_keyspace.operations import WRITES, Call
 from django_keyspace.operations.collections import collection_call
 from django_keyspace.store import Store
-from django_keyspace.store.maintenance import Maintenance
 from django_keyspace.store.reads.queries import range_digest
 from django_keyspace.store.records.record import HEADER_BYTES, Flag, ValueType, deadline_of
 from django_keyspace.store.records.tag_records import tag_key, tagged_value
+from django_keyspace.store.stores.maintenance import Maintenance
 from tests.store.clocks import Clocks
 from tests.store.helpers import EVICTABLE, MIB, page_rows, small_options, spare_rows, tiny_pieces, val
 from tests.support.outcomes import outcome

@@ -14,14 +14,14 @@ import pytest
 from django_keyspace._utils.units import INT64_MAX
 from django_keyspace.operations import MODELS_BASE
 from django_keyspace.store import Store, clock
+from django_keyspace.store.environment.access_frequency import Usage
 from django_keyspace.store.files.folder import DATA_FILE
-from django_keyspace.store.maintenance import Maintenance
 from django_keyspace.store.reads import queries, scans
 from django_keyspace.store.records import key_walk
 from django_keyspace.store.records.record import HEADER_BYTES, ValueType, unpack_header
 from django_keyspace.store.records.tag_records import RESERVED_PREFIX
 from django_keyspace.store.repair.damaged_file import DamagedFile
-from django_keyspace.store.retention.access_frequency import Usage
+from django_keyspace.store.stores.maintenance import Maintenance
 from tests.store.helpers import EVICTABLE, MIB, put, shared_rows, small_options, val
 from tests.support.outcomes import outcome
 

@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 from django_keyspace._platform import count_open_files
-from django_keyspace.store import forget_store, open_store, registry
+from django_keyspace.store import forget_store, open_store
+from django_keyspace.store.stores import registry
 from tests.store.helpers import got, put, small_options
 from tests.support.waiting import await_condition
 

@@ -10,7 +10,7 @@ import pytest
 
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.operations import UNCHANGED
-from django_keyspace.store import Store, open_store, pieces
+from django_keyspace.store import Store, open_store
 from django_keyspace.store.files.folder import DATA_FILE
 from django_keyspace.store.reads import queries
 from django_keyspace.store.records.record import FINGERPRINT_BYTES, HEADER_BYTES
@@ -18,7 +18,7 @@ from django_keyspace.store.records.tag_records import CHECK_TAGS, LOG_KEY
 from django_keyspace.store.repair.checksums import damaged_keys
 from django_keyspace.store.repair.damaged_file import DamagedFile
 from django_keyspace.store.stats.size_by_prefix import survey
-from django_keyspace.store.writes import deduplication
+from django_keyspace.store.tables import deduplication, pieces
 from tests.store.files.helpers import make as make_folder
 from tests.store.helpers import got, page_rows, put
 from tests.store.logged import Make, once, session_id, set_call, write

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from django_keyspace.store import clock, open_store
-from django_keyspace.store.read_only import ReadOnlyStore
-from django_keyspace.store.registry import forget_store
+from django_keyspace.store.stores.read_only import ReadOnlyStore
+from django_keyspace.store.stores.registry import forget_store
 from tests.store.helpers import MIB, small_options
 from tests.support.waiting import await_condition
 

@@ -26,16 +26,17 @@ from django_keyspace.exceptions import (
 )
 from django_keyspace.operations import MODELS_BASE
 from django_keyspace.scripting import ScriptRunner, script_call
-from django_keyspace.store import Store, StoreOptions, clock, replicated
-from django_keyspace.store import handle as handle_module
-from django_keyspace.store.environment import META_RETIRED
-from django_keyspace.store.maintenance import Maintenance
+from django_keyspace.store import Store, StoreOptions, clock
+from django_keyspace.store.environment.environment import META_RETIRED
 from django_keyspace.store.records.record import HEADER_BYTES, unpack_header
-from django_keyspace.store.replicated import ReplicatedStore
-from django_keyspace.store.retention import expiry
-from django_keyspace.store.writes import capacity, deduplication
+from django_keyspace.store.stores import handle as handle_module
+from django_keyspace.store.stores import replicated
+from django_keyspace.store.stores.maintenance import Maintenance
+from django_keyspace.store.stores.replicated import ReplicatedStore
+from django_keyspace.store.tables import deduplication, expiry
+from django_keyspace.store.tables.deduplication import EXPIRY_MS
+from django_keyspace.store.writes import capacity
 from django_keyspace.store.writes.apply import apply
-from django_keyspace.store.writes.deduplication import EXPIRY_MS
 from tests.store.helpers import MIB, val
 from tests.store.logged import Logged, Make, once, options, session_id, set_call, write
 from tests.store.logged import make as make
@@ -323,7 +324,7 @@ def test_map_grows_when_a_long_reader_finishes(make: Make, monkeypatch: pytest.M
 def test_a_map_that_the_disk_has_no_room_for_is_an_error(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     store = make(map_bytes=MIB, max_bytes=MIB)
     write(store, set_call(b"a"))
-    monkeypatch.setattr("django_keyspace.store.environment.free_disk_bytes", lambda path: 0)
+    monkeypatch.setattr("django_keyspace.store.environment.environment.free_disk_bytes", lambda path: 0)
     with pytest.raises(NoSpace):
         write(store, *[set_call(b"k%d" % number, bytes(100_000)) for number in range(20)])
     assert store.applied_index == 1

@@ -10,7 +10,7 @@ import pytest
 from django_keyspace.exceptions import MissingKey, UnknownOutcome, ValueTooLarge
 from django_keyspace.protocol.frames import FRAME_OVERHEAD_BYTES
 from django_keyspace.store.replies import ReplyBudget, size_of
-from django_keyspace.store.writes.deduplication import SESSION_BYTES_MAX, encode
+from django_keyspace.store.tables.deduplication import SESSION_BYTES_MAX, encode
 from tests.store.helpers import MIB
 from tests.store.logged import Logged, Make, once, set_call, write
 from tests.store.logged import make as make

@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 
 from django_keyspace.store import Store, clock
-from django_keyspace.store import store as store_module
-from django_keyspace.store.files.checkpoints import STAMP_KEY
-from django_keyspace.store.maintenance import Maintenance
+from django_keyspace.store.environment.checkpoints import STAMP_KEY
 from django_keyspace.store.records.record import Flag, ValueType
+from django_keyspace.store.stores import standalone as store_module
+from django_keyspace.store.stores.maintenance import Maintenance
 from tests.store.helpers import small_options
 
 KEPT, CACHED = 0, int(Flag.EVICTABLE)

@@ -16,12 +16,12 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.operations import WRITES
-from django_keyspace.store import Store, StoreOptions, clock, pieces
-from django_keyspace.store import store as store_module
-from django_keyspace.store.collections import pages
-from django_keyspace.store.environment import META_OVERLAY
+from django_keyspace.store import Store, StoreOptions, clock
+from django_keyspace.store.environment.environment import META_OVERLAY
 from django_keyspace.store.records.record import HEADER_BYTES, Flag, ValueType, unpack_header
-from django_keyspace.store.retention.expiry import bucket_of
+from django_keyspace.store.stores import standalone as store_module
+from django_keyspace.store.tables import pages, pieces
+from django_keyspace.store.tables.expiry import bucket_of
 from tests.store.helpers import spare_rows, tiny_pieces, tiny_steps
 from tests.store.model import Model
 from tests.store.strategies import (

@@ -11,7 +11,7 @@ import pytest
 from django_keyspace.exceptions import ConfigurationError, MissingKey
 from django_keyspace.store import Store, StoreOptions, clock
 from django_keyspace.store.concurrency.transaction_gate import TransactionGate
-from django_keyspace.store.environment import Environment
+from django_keyspace.store.environment.environment import Environment
 from tests.store.clocks import Clocks
 from tests.store.helpers import got, put, small_options, val
 from tests.support.waiting import await_condition

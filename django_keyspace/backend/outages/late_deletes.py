@@ -30,7 +30,7 @@ class LateDeletes:
     """The steps of one attempt to send an alias's pending deletes.
 
     A non-evictable record is deleted only if its revision is one that the store had reached at the failure. A folder's revision
-    is read at that moment. A node looks it up afterwards (``store/revision_history.py``).
+    is read at that moment. A node looks it up afterwards (``store/environment/revision_history.py``).
     """
 
     def __init__(self, config: Config) -> None:

@@ -19,7 +19,7 @@ from django_keyspace.node.state.snapshot_files import SnapshotStore
 from django_keyspace.node.state.staleness_publisher import StalenessPublisher, StorePosition
 from django_keyspace.node.state.state_machine import Machine
 from django_keyspace.operations.node_status import ClusterStatus
-from django_keyspace.store.environment import Environment
+from django_keyspace.store.environment.environment import Environment
 from django_keyspace.store.options import Counters
 
 logger = logging.getLogger("django_keyspace.node")

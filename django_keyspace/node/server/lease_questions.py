@@ -14,7 +14,7 @@ from django_keyspace.node.server.interfaces import ReadStore
 from django_keyspace.operations import KEY_BYTES_MAX, Call, Limits
 from django_keyspace.operations.leases import Question, Uses
 from django_keyspace.protocol.frames import CLAIM_EXTRA, LEASE_EXTRA
-from django_keyspace.store.environment import Environment
+from django_keyspace.store.environment.environment import Environment
 
 _READS_MAX: Final = 2**40
 """The most reads in a report. That keeps the store's counters within 64 bits."""

@@ -19,9 +19,9 @@ from django_keyspace.node.bulk_writes import SMALL_BYTES
 from django_keyspace.node.commit_log import ReplicatedLog
 from django_keyspace.node.write_queue import Done, Proposal
 from django_keyspace.operations import Call, wrap_once
-from django_keyspace.store.environment import Environment
-from django_keyspace.store.writes import deduplication
-from django_keyspace.store.writes.write_transaction import WriteContext
+from django_keyspace.store.environment.environment import Environment
+from django_keyspace.store.tables import deduplication
+from django_keyspace.store.tables.write_transaction import WriteContext
 
 _STAND_IN: Final = ("delete_many", 0, ())
 """Replaces a large write that was applied just before its retry arrived. The store returns the recorded result for it."""

@@ -18,11 +18,11 @@ from django_keyspace.node.server.output_memory import OUTPUT_BYTES_HIGH
 from django_keyspace.node.server.retried_writes import RetriedWrites
 from django_keyspace.node.write_queue import Done
 from django_keyspace.operations import BY_KEY, OPERATIONS, WRITES, Call, changes_data, expands, is_retry
-from django_keyspace.store.environment import Environment
-from django_keyspace.store.retention.eviction import Address
-from django_keyspace.store.writes import deduplication
+from django_keyspace.store.environment.environment import Environment
+from django_keyspace.store.space.eviction import Address
+from django_keyspace.store.tables import deduplication
+from django_keyspace.store.tables.write_transaction import WriteContext
 from django_keyspace.store.writes.costs import Estimate
-from django_keyspace.store.writes.write_transaction import WriteContext
 
 if TYPE_CHECKING:
     from django_keyspace.node.server.interfaces import Service

@@ -28,7 +28,7 @@ from typing import Final
 from django_keyspace.exceptions import DamagedSnapshot, DiskFailed, ForeignStore, NoSpace
 from django_keyspace.node.io.disk import NEW_SUFFIX, Disk, read_file, replace_file
 from django_keyspace.node.state.snapshot_files import Snapshot, SnapshotStore
-from django_keyspace.store.environment import READERS_BYTES
+from django_keyspace.store.environment.environment import READERS_BYTES
 from django_keyspace.store.files.folder import (
     DATA_FILE,
     FAILED_SYNC_FILE,

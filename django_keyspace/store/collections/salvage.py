@@ -11,15 +11,15 @@ from typing import TYPE_CHECKING
 
 from msgpack import unpackb
 
-from django_keyspace.store.collections import pages
 from django_keyspace.store.collections.collection import LIST, ZSET, checked_page
 from django_keyspace.store.collections.sorted_sets import sort_key
 from django_keyspace.store.collections.tree import Node, is_branch
 from django_keyspace.store.records.collection_head import length_of, roots_of, size_of
 from django_keyspace.store.records.record import FLAGS_AT, TYPE_AT, Flag
+from django_keyspace.store.tables import pages
 
 if TYPE_CHECKING:
-    from django_keyspace.store.writes.write_transaction import WriteContext
+    from django_keyspace.store.tables.write_transaction import WriteContext
 
 
 class SalvagedCollections:

@@ -1,1 +1,1 @@
-"""Coordinates the threads and processes that share a store."""
+"""Threads, and LMDB's own locks: the table of readers and the writer's semaphore."""

@@ -1,1 +1,1 @@
-"""The files of a store: its folder, syncing, checkpoints, backups and recovery from a power cut."""
+"""The folder of a store: its small files, their owners, syncing and disk space."""

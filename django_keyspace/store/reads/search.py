@@ -23,7 +23,7 @@ from django_keyspace.store.records import key_walk
 from django_keyspace.store.records.record import deadline_of
 
 if TYPE_CHECKING:
-    from django_keyspace.store.environment import Environment
+    from django_keyspace.store.environment.environment import Environment
 
 T = TypeVar("T")
 

@@ -8,7 +8,7 @@ flags       1      bits of :class:`Flag`
 checksum    4      CRC-32 of the payload
 revision    8      number of the write that made this record: the log index, or the store's own write counter
 deadline    8      milliseconds since the epoch by the log clock; 0 for none
-bucket      4      where the deadline index has its entry for this key (see ``store/retention/expiry.py``); 0 for none
+bucket      4      where the deadline index has its entry for this key (see ``store/tables/expiry.py``); 0 for none
 ==========  =====  ==============================================================================================
 
 Little-endian, no padding. The store reads the header, and payloads of native types when it increments or appends. It
@@ -99,7 +99,7 @@ class Flag(IntFlag):
     AUTOMATIC = 64
     """With ``COMPRESSED``: compression was automatic, so ``cache.length`` ignores it. See also ``REDIS_KEY``."""
     PAGED = 128
-    """The record has pages or pieces, which are deleted with it: see ``store/collections/pages.py``."""
+    """The record has pages or pieces, which are deleted with it: see ``store/tables/pages.py``."""
 
 
 REDIS_KEY: Final = int(Flag.AUTOMATIC)

@@ -15,8 +15,6 @@ import lmdb
 
 from django_keyspace._utils.checksum import crc32
 from django_keyspace.exceptions import DamagedStore
-from django_keyspace.store import pieces
-from django_keyspace.store.collections import pages
 from django_keyspace.store.collections.collection import checked_page
 from django_keyspace.store.records.collection_head import size_of
 from django_keyspace.store.records.record import FLAGS_AT, HEADER_BYTES, META_KEY, Flag, content_of
@@ -29,6 +27,7 @@ from django_keyspace.store.repair.damaged_file import (
     pages_tree,
     record_trees,
 )
+from django_keyspace.store.tables import pages, pieces
 
 _DAMAGED = "Pages of the store are missing or overwritten."
 # Arithmetic on an IntFlag takes longer than a checksum.

@@ -18,13 +18,13 @@ import lmdb
 from django_keyspace._platform import LMDB_ENGINE, SYSTEM, open_file, remove_file, replace_file, sync_file, sync_folder
 from django_keyspace.exceptions import StorageError
 from django_keyspace.operations import MODELS_BASE
-from django_keyspace.store.files.checkpoints import STAMP_KEY
+from django_keyspace.store.environment.checkpoints import STAMP_KEY
 from django_keyspace.store.files.file_ownership import give_to_owner
 from django_keyspace.store.files.folder import CHECKPOINT_FILE, DATA_FILE, NEW_SUFFIX, READERS_FILE, Folder
 from django_keyspace.store.files.page_check import LmdbFile, preset_page_size
-from django_keyspace.store.records.key_limit import STORED_KEY_BYTES_MAX, describe_long_key
 from django_keyspace.store.records.record import META_KEY, Flag
-from django_keyspace.store.retention.expiry import ENTRY_BYTES
+from django_keyspace.store.tables.expiry import ENTRY_BYTES
+from django_keyspace.store.writes.key_limit import STORED_KEY_BYTES_MAX, describe_long_key
 
 logger = logging.getLogger("django_keyspace.store")
 

@@ -23,7 +23,7 @@ import lmdb
 
 from django_keyspace._platform import LMDB_PAGE_BYTES
 from django_keyspace.operations import MODELS_BASE
-from django_keyspace.store.environment import _KEPT_KEYS
+from django_keyspace.store.environment.environment import _KEPT_KEYS
 from django_keyspace.store.files.page_check import (
     _DATABASE,
     _IN_OVERFLOW,

@@ -21,14 +21,14 @@ import lmdb
 
 from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.exceptions import NoSpace
-from django_keyspace.store.environment import _INDEXES, Environment
+from django_keyspace.store.environment.environment import _INDEXES, Environment
+from django_keyspace.store.environment.recovery import MaskedTransaction
 from django_keyspace.store.files.folder import DATA_FILE
-from django_keyspace.store.files.recovery import MaskedTransaction
 from django_keyspace.store.repair.page_map import FIXED, Note, PageMap, Row
 from django_keyspace.store.writes.apply import apply
 
 if TYPE_CHECKING:
-    from django_keyspace.store.writes.write_transaction import WriteContext
+    from django_keyspace.store.tables.write_transaction import WriteContext
 
 Work = Callable[["WriteContext"], object]
 

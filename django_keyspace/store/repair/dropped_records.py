@@ -1,14 +1,14 @@
 """Drops the evictable records of a store that was rolled back, and deletes them in slices.
 
-``files/recovery.py`` explains the cutoff and the progress record, and hides the dropped records meanwhile.
+``environment/recovery.py`` explains the cutoff and the progress record, and hides the dropped records meanwhile.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-from django_keyspace.store.files.recovery import PROGRESS, PROGRESS_KEY, evictable_counts, is_dropped
-from django_keyspace.store.writes.write_transaction import WriteContext
+from django_keyspace.store.environment.recovery import PROGRESS, PROGRESS_KEY, evictable_counts, is_dropped
+from django_keyspace.store.tables.write_transaction import WriteContext
 
 _VISITS_PER_DELETE: Final = 10
 """Skipping a record takes about a tenth of the time of deleting one."""

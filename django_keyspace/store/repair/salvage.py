@@ -27,15 +27,13 @@ from django_keyspace._utils.volumes import folder_content
 from django_keyspace.exceptions import ConfigurationError, DamagedStore, StorageError
 from django_keyspace.operations import DATABASES_DEFAULT, MODELS_BASE
 from django_keyspace.store import clock
-from django_keyspace.store.collections.pages import is_page_row
 from django_keyspace.store.collections.salvage import SalvagedCollections
-from django_keyspace.store.environment import Environment
+from django_keyspace.store.environment.environment import Environment
 from django_keyspace.store.errors import advice, explain
 from django_keyspace.store.files.folder import DATA_FILE, STATE_FILE, Folder
 from django_keyspace.store.files.node_folder import default_node_advice
 from django_keyspace.store.files.open_elsewhere import is_present
 from django_keyspace.store.options import Counters, StoreOptions
-from django_keyspace.store.records.key_limit import STORED_KEY_BYTES_MAX
 from django_keyspace.store.records.record import FLAGS_AT, HEADER_BYTES, Flag, ValueType, revision_of, unpack_header
 from django_keyspace.store.repair.damaged_file import (
     ALL_KEYS,
@@ -47,8 +45,10 @@ from django_keyspace.store.repair.damaged_file import (
     record_trees,
 )
 from django_keyspace.store.repair.startup import open_environment
-from django_keyspace.store.writes.sequences import skip_blocks
-from django_keyspace.store.writes.write_transaction import WriteContext
+from django_keyspace.store.tables.pages import is_page_row
+from django_keyspace.store.tables.sequences import skip_blocks
+from django_keyspace.store.tables.write_transaction import WriteContext
+from django_keyspace.store.writes.key_limit import STORED_KEY_BYTES_MAX
 
 _MODEL_KEY: Final = re.compile(rb"[a-z][^\0]+\0").match
 _TYPES: Final = frozenset(ValueType)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Protocol, TypeVar
 
-from django_keyspace.store.environment import Environment
+from django_keyspace.store.environment.environment import Environment
 from django_keyspace.store.options import StoreOptions
 
 T = TypeVar("T")

@@ -31,20 +31,20 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from django_keyspace.exceptions import KeyspaceError, ValueTooLarge
 from django_keyspace.operations import BLOCKS, BY_KEY, OPERATIONS, Call, named_keys, presence_of, unwrap_once
 from django_keyspace.operations import collections as commands
-from django_keyspace.store import collections, pieces
+from django_keyspace.store import collections
 from django_keyspace.store.collections.tree import PAGE_BYTES
 from django_keyspace.store.collections.words import span_of
 from django_keyspace.store.reads.queries import READS, range_digest
 from django_keyspace.store.records.plain_values import plain_bytes
 from django_keyspace.store.records.record import FLAGS_AT, HEADER_BYTES, TYPE_AT, Flag, ValueType
 from django_keyspace.store.replies import NO_LIMIT, reply_too_large, size_of
-from django_keyspace.store.retention import expiry_by_name
+from django_keyspace.store.tables import expiry_by_name, pieces
 from django_keyspace.store.writes.apply import is_culling_write
 
 if TYPE_CHECKING:
-    from django_keyspace.store.environment import Environment
-    from django_keyspace.store.retention.eviction import Address
-    from django_keyspace.store.writes.write_transaction import WriteContext
+    from django_keyspace.store.environment.environment import Environment
+    from django_keyspace.store.space.eviction import Address
+    from django_keyspace.store.tables.write_transaction import WriteContext
 
 T = TypeVar("T")
 

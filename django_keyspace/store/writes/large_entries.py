@@ -21,7 +21,7 @@ from django_keyspace.store.writes.apply import apply
 from django_keyspace.store.writes.costs import copies_exceed
 
 if TYPE_CHECKING:
-    from django_keyspace.store.writes.write_transaction import WriteContext
+    from django_keyspace.store.tables.write_transaction import WriteContext
 
 ENTRY_BYTES_MIN: Final = 128 * 2**20
 """An entry is too large if it copies more than this, and more than twice the reply limit."""

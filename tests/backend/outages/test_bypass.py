@@ -17,7 +17,7 @@ from django_keyspace.backend import DjangoRedisCache, KeyspaceCache
 from django_keyspace.backend.outages import bypass
 from django_keyspace.exceptions import DeadlineExceeded, KeyspaceError, LockTimeout, NoSpace, TooStale
 from django_keyspace.operations import CHANGES, Call, unwrap
-from django_keyspace.store.concurrency.locking import WriterLock
+from django_keyspace.store.environment.locking import WriterLock
 from django_keyspace.store.files.folder import LOCK_FILE
 from django_keyspace.testing import RunningNode, running_cluster
 from tests.backend.outages.networks import Network, cache_of, network, node  # noqa: F401

@@ -9,7 +9,7 @@ import pytest
 from django.db import models as f
 
 from django_keyspace import kv
-from django_keyspace.store.records.key_limit import STORED_KEY_BYTES_MAX
+from django_keyspace.store.writes.key_limit import STORED_KEY_BYTES_MAX
 from tests.kv.conftest import Place
 from tests.kv.drift import drift
 

@@ -14,7 +14,7 @@ from django.db.models import Count, F, Max, Q, Sum
 from django_keyspace import kv
 from django_keyspace.exceptions import ConditionFailed, InvalidArgument, NotSupported
 from django_keyspace.kv.transactions import view
-from django_keyspace.store.records.key_limit import STORED_KEY_BYTES_MAX
+from django_keyspace.store.writes.key_limit import STORED_KEY_BYTES_MAX
 from tests.kv.transactions.shop import Receipt, Stock, Ticket, discarded, outside, receiving
 from tests.support.waiting import await_condition
 

@@ -196,7 +196,7 @@ def fork_quietly(folder: str, how: str) -> None:
 
 def fork_busily(folder: str, how: str) -> None:
     """Fork while a transaction runs; also after a fork that was announced and found quiet."""
-    from django_keyspace.store import handle as handle_module
+    from django_keyspace.store.stores import handle as handle_module
 
     handle_module._QUIET_WAIT_S = 0.2  # type: ignore[misc]
     cache = make_cache(folder)

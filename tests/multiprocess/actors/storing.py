@@ -272,7 +272,7 @@ def die_while_creating(folder: str, moment: str) -> None:
 
     import lmdb
 
-    from django_keyspace.store import environment as environment_module
+    from django_keyspace.store.environment import environment as environment_module
 
     def die(*arguments: Any, **options: Any) -> None:
         os.kill(os.getpid(), signal.SIGKILL)

@@ -17,7 +17,7 @@ from django_keyspace.node.raft.storage import HardState
 from django_keyspace.node.state.generations import Generations, snapshot_to_start_from
 from django_keyspace.node.state.snapshot_files import Snapshot, SnapshotStore
 from django_keyspace.store import StoreOptions, forget_store, open_store
-from django_keyspace.store.environment import META_RETIRED, READERS_MAX
+from django_keyspace.store.environment.environment import META_RETIRED, READERS_MAX
 from django_keyspace.store.files.folder import boot_id
 from tests.node.journal.helpers import BOOTSTRAP, MEMBERS, append, open_journal, sim_disk
 from tests.node.journal.stores import build, content, snapshot

@@ -9,7 +9,7 @@ import pytest
 
 from django_keyspace.exceptions import LeadershipLost, NotLeader, SessionExpired, StaleSequence
 from django_keyspace.node.state.entries import logged_calls
-from django_keyspace.store.writes.deduplication import EXPIRY_MS
+from django_keyspace.store.tables.deduplication import EXPIRY_MS
 from tests.node.replicas import Cluster, Node, delete, entries_of, incr, once, put, session_of
 
 

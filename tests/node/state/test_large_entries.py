@@ -10,7 +10,7 @@ import pytest
 
 from django_keyspace.exceptions import NoSpace
 from django_keyspace.node.state.state_machine import Machine
-from django_keyspace.store.replicated import ReplicatedStore
+from django_keyspace.store.stores.replicated import ReplicatedStore
 from django_keyspace.store.writes import large_entries
 from tests.node.state.helpers import NOW_MS, Host, write
 from tests.operations import samples

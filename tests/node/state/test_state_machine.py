@@ -23,10 +23,11 @@ from django_keyspace.node.replication import served_member
 from django_keyspace.node.state.entries import LoggedCalls
 from django_keyspace.node.state.snapshot_files import Snapshot, SnapshotStore
 from django_keyspace.node.state.state_machine import Machine
-from django_keyspace.store import StoreOptions, WritableStore, forget_store, open_store, registry
+from django_keyspace.store import StoreOptions, WritableStore, forget_store, open_store
 from django_keyspace.store.files import pacing
 from django_keyspace.store.files.folder import DATA_FILE, boot_id
 from django_keyspace.store.repair import compaction
+from django_keyspace.store.stores import registry
 from tests.node.journal.helpers import MEMBERS
 from tests.node.state.helpers import NOW_MS, OPTIONS, Host, write
 from tests.store.helpers import MIB, small_options, val
@@ -355,7 +356,7 @@ def test_a_read_does_not_reopen_a_store_that_has_just_been_replaced(host: Host) 
 READER = """
 import sys
 from django_keyspace.store import WritableStore, StoreOptions, open_store
-from django_keyspace.store.environment import META_RETIRED
+from django_keyspace.store.environment.environment import META_RETIRED
 store = open_store(sys.argv[1], StoreOptions(durability="none", databases=2, map_bytes=2**26))
 with store.snapshot() as snapshot:
     print("reading", flush=True)

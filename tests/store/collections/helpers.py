@@ -9,9 +9,10 @@ from msgpack import unpackb
 from django_keyspace.operations import check_call
 from django_keyspace.operations.collections import collection_call
 from django_keyspace.store import Store
-from django_keyspace.store.collections import length_of, pages, size_of
+from django_keyspace.store.collections import length_of, size_of
 from django_keyspace.store.collections.collection import LIST, checked_page, roots_of
 from django_keyspace.store.records.record import COLLECTION_TYPES, Flag
+from django_keyspace.store.tables import pages
 from tests.store.helpers import EVICTABLE
 
 

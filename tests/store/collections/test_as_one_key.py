@@ -15,10 +15,11 @@ import pytest
 from django_keyspace.exceptions import DamagedStore, NoSpace, WrongType
 from django_keyspace.operations.collections import collection_call
 from django_keyspace.store import Store, open_store
-from django_keyspace.store.collections import length_of, pages
+from django_keyspace.store.collections import length_of
 from django_keyspace.store.files.folder import DATA_FILE
 from django_keyspace.store.records.record import HEADER_BYTES
 from django_keyspace.store.repair import salvage, startup
+from django_keyspace.store.tables import pages
 from tests.store.clocks import Clocks
 from tests.store.collections.helpers import check_pages, fill, page_rows, run
 from tests.store.earlier_process import ask, old, source  # noqa: F401

@@ -21,9 +21,9 @@ import pytest
 
 from django_keyspace.exceptions import LockTimeout, MissingKey
 from django_keyspace.store import Store
-from django_keyspace.store.environment import Environment
+from django_keyspace.store.environment.environment import Environment
 from django_keyspace.store.files import checkpoint_file
-from django_keyspace.store.store import _NOT_DONE
+from django_keyspace.store.stores.standalone import _NOT_DONE
 from tests.store.helpers import got, put, small_options, val
 from tests.support.waiting import await_condition
 
@@ -201,7 +201,8 @@ def test_reentrant_call_at_any_line_completes_both_calls(store: Store, name: str
 def test_a_time_limit_that_is_an_os_error_passes_through_at_any_line(
     store: Store, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("django_keyspace.store.store.SLOW_S", 3600)  # the same lines run however busy the machine is
+    # The same lines run however busy the machine is.
+    monkeypatch.setattr("django_keyspace.store.stores.standalone.SLOW_S", 3600)
     monkeypatch.setattr(os, "fsync", lambda _: None)
     monkeypatch.setattr(checkpoint_file, "sync_data", lambda _: None)
     monkeypatch.setattr(Environment, "sync", lambda _: None)

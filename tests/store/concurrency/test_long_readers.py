@@ -9,7 +9,7 @@ import pytest
 
 from django_keyspace.store import StoreOptions, forget_store, open_store
 from django_keyspace.store.concurrency.long_readers import OLD_S, ReaderWatch
-from django_keyspace.store.maintenance import Maintenance
+from django_keyspace.store.stores.maintenance import Maintenance
 from tests.store.helpers import put
 
 HEAD = "    pid     thread     txnid\n"

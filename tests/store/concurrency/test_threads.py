@@ -19,10 +19,11 @@ import lmdb
 import pytest
 
 from django_keyspace.exceptions import ConfigurationError, LockTimeout, StorageError
-from django_keyspace.store import Store, StoreOptions, forget_store, maintenance, open_store, registry
-from django_keyspace.store import store as store_module
+from django_keyspace.store import Store, StoreOptions, forget_store, open_store
 from django_keyspace.store.concurrency import background_thread
-from django_keyspace.store.concurrency.locking import WriterLock
+from django_keyspace.store.environment.locking import WriterLock
+from django_keyspace.store.stores import maintenance, registry
+from django_keyspace.store.stores import standalone as store_module
 from tests.store.helpers import MIB, got, put, small_options, val
 from tests.support.waiting import await_condition
 

@@ -12,7 +12,8 @@ from typing import Any
 import pytest
 
 from django_keyspace.operations import MODELS_BASE
-from django_keyspace.store import Store, environment
+from django_keyspace.store import Store
+from django_keyspace.store.environment import environment
 from django_keyspace.store.files import page_check
 from django_keyspace.store.repair import conversion
 from tests.store.helpers import small_options

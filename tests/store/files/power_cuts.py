@@ -31,15 +31,17 @@ from typing import Any
 
 from django_keyspace.exceptions import LockTimeout, NoSpace, StorageError, UncleanStore
 from django_keyspace.operations import MODELS_BASE
-from django_keyspace.store import Store, pieces
+from django_keyspace.store import Store
 from django_keyspace.store.concurrency.reader_table import ReaderTable
-from django_keyspace.store.environment import Environment
-from django_keyspace.store.files import checkpoint_file, exit_guard
+from django_keyspace.store.environment.environment import Environment
+from django_keyspace.store.files import checkpoint_file
 from django_keyspace.store.files.folder import CHECKPOINT_FILE, DATA_FILE, STATE_FILE
 from django_keyspace.store.files.page_check import LmdbFile
-from django_keyspace.store.maintenance import Maintenance
 from django_keyspace.store.records.record import HEADER_BYTES
 from django_keyspace.store.repair import startup
+from django_keyspace.store.stores import exit_guard
+from django_keyspace.store.stores.maintenance import Maintenance
+from django_keyspace.store.tables import pieces
 from tests.store.helpers import MIB, put, small_options, val
 
 SECTOR, PAGE = 512, 4096

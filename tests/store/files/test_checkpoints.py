@@ -17,7 +17,8 @@ import pytest
 from django_keyspace.exceptions import StorageError, UncleanStore
 from django_keyspace.store import Store, clock
 from django_keyspace.store.concurrency.reader_table import _PIN_THREAD, ReaderTable
-from django_keyspace.store.files import checkpoint_file, checkpoints, folder
+from django_keyspace.store.environment import checkpoints
+from django_keyspace.store.files import checkpoint_file, folder
 from django_keyspace.store.files.checkpoint_file import Checkpoint, read_checkpoint, save_checkpoint
 from django_keyspace.store.files.folder import CHECKPOINT_FILE, DATA_FILE, STATE_FILE
 from tests.store.files.helpers import cut_power, make, next_id

@@ -10,7 +10,7 @@ import pytest
 
 from django_keyspace.exceptions import UncleanStore
 from django_keyspace.store.repair import startup
-from django_keyspace.store.replicated import ReplicatedStore
+from django_keyspace.store.stores.replicated import ReplicatedStore
 from tests.store import logged
 from tests.store.earlier_process import ask
 from tests.store.earlier_process import old as old

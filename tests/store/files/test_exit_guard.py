@@ -21,7 +21,8 @@ pytestmark = pytest.mark.slow
 
 PROGRAM = """
 import concurrent.futures, multiprocessing, os, pickle, re, signal, sys, threading, time
-from django_keyspace.store import StoreOptions, maintenance, open_store
+from django_keyspace.store import StoreOptions, open_store
+from django_keyspace.store.stores import maintenance
 maintenance.TICK_S = 3600
 store = open_store(sys.argv[1], StoreOptions(databases=2))
 fork = multiprocessing.get_context("fork")

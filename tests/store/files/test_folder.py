@@ -14,11 +14,12 @@ import lmdb
 import pytest
 
 from django_keyspace.exceptions import DamagedStore, ForeignStore, NoSpace, StorageError, UncleanStore
-from django_keyspace.store import Store, environment, errors
-from django_keyspace.store import store as store_module
+from django_keyspace.store import Store, errors
+from django_keyspace.store.environment import environment
 from django_keyspace.store.files import folder
 from django_keyspace.store.files.folder import DATA_FILE, STATE_FILE, Folder, FolderState
 from django_keyspace.store.files.open_elsewhere import Presence
+from django_keyspace.store.stores import standalone as store_module
 from tests.store.files.helpers import cut_power
 from tests.store.helpers import got, put, small_options
 

@@ -14,8 +14,9 @@ import pytest
 
 from django_keyspace.exceptions import StorageError
 from django_keyspace.store import Store
-from django_keyspace.store.environment import Environment
-from django_keyspace.store.files import checkpoint_file, checkpoints, failed_sync, folder
+from django_keyspace.store.environment import checkpoints
+from django_keyspace.store.environment.environment import Environment
+from django_keyspace.store.files import checkpoint_file, failed_sync, folder
 from tests.store.files.helpers import make, next_id
 from tests.store.helpers import MIB, put
 

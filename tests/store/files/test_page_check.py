@@ -16,8 +16,8 @@ from django_keyspace.exceptions import DamagedStore
 from django_keyspace.store import Store
 from django_keyspace.store.files.folder import DATA_FILE
 from django_keyspace.store.files.page_check import LmdbFile
-from django_keyspace.store.read_only import ReadOnlyStore
-from django_keyspace.store.registry import forget_store, open_store
+from django_keyspace.store.stores.read_only import ReadOnlyStore
+from django_keyspace.store.stores.registry import forget_store, open_store
 from tests.store.helpers import got, put, small_options, val
 
 PAGE = 4096

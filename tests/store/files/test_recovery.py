@@ -14,14 +14,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from django_keyspace.store import Store, clock
-from django_keyspace.store.environment import META_FORMAT, META_FORMAT_RECOVERING
+from django_keyspace.store.environment.environment import META_FORMAT, META_FORMAT_RECOVERING
+from django_keyspace.store.environment.recovery import MaskedTransaction
 from django_keyspace.store.files import page_check
 from django_keyspace.store.files.folder import DATA_FILE
-from django_keyspace.store.files.recovery import MaskedTransaction
-from django_keyspace.store.read_only import ReadOnlyStore
 from django_keyspace.store.repair import startup
+from django_keyspace.store.stores.read_only import ReadOnlyStore
+from django_keyspace.store.tables.write_transaction import WriteContext
 from django_keyspace.store.writes.apply import apply
-from django_keyspace.store.writes.write_transaction import WriteContext
 from tests.store import strategies
 from tests.store.files.helpers import cut_power, make
 from tests.store.files.power_cuts import records
@@ -51,7 +51,7 @@ def store(tmp_path: Path) -> Iterator[Store]:
 @pytest.fixture(autouse=True)
 def slices_have_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let the number of records end a slice, even on a busy machine."""
-    monkeypatch.setattr("django_keyspace.store.store.UPKEEP_STEP_S", 600)
+    monkeypatch.setattr("django_keyspace.store.stores.standalone.UPKEEP_STEP_S", 600)
 
 
 def stored(store: Store) -> int:
@@ -84,7 +84,7 @@ def test_recovery_resumes_after_a_kill(store: Store) -> None:
 
 
 def test_a_slice_ends_when_it_is_out_of_time(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("django_keyspace.store.store.UPKEEP_STEP_S", 0)
+    monkeypatch.setattr("django_keyspace.store.stores.standalone.UPKEEP_STEP_S", 0)
     assert store.recover_slice() and stored(store) == 600
 
 

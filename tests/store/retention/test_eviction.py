@@ -15,9 +15,9 @@ import pytest
 from django_keyspace.exceptions import NoSpace
 from django_keyspace.operations.arguments import KEY_SCORES_MAX
 from django_keyspace.store import Store, open_store
+from django_keyspace.store.environment.access_frequency import TICKS, UNKNOWN, USAGE_FILE, Usage
 from django_keyspace.store.records.record import Flag, ValueType
-from django_keyspace.store.retention.access_frequency import TICKS, UNKNOWN, USAGE_FILE, Usage
-from django_keyspace.store.retention.eviction import Address, Evictor
+from django_keyspace.store.space.eviction import Address, Evictor
 from tests.store.helpers import MIB, counted, got, put, small_options, val
 
 MakeStore = Callable[..., Store]

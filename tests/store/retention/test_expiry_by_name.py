@@ -12,8 +12,8 @@ import lmdb
 import pytest
 
 from django_keyspace.store import Store, StoreOptions, clock
-from django_keyspace.store.environment import META_CLEAN, META_OVERLAY
-from django_keyspace.store.retention import expiry_by_name
+from django_keyspace.store.environment.environment import META_CLEAN, META_OVERLAY
+from django_keyspace.store.tables import expiry_by_name
 from tests.store.helpers import put, small_options, val
 from tests.support.waiting import await_condition
 

@@ -17,14 +17,14 @@ from django_keyspace.exceptions import NoSpace
 from django_keyspace.operations import LEFTOVERS_SINCE, Call
 from django_keyspace.operations.collections import collection_call
 from django_keyspace.store import Store
-from django_keyspace.store.collections.pages import PAGES
 from django_keyspace.store.repair.checksums import damaged_keys
 from django_keyspace.store.repair.damaged_file import DamagedFile
 from django_keyspace.store.repair.salvage import salvage
-from django_keyspace.store.replicated import ReplicatedStore
-from django_keyspace.store.retention import leftovers
-from django_keyspace.store.stats import leftover_size
+from django_keyspace.store.space import leftover_size
 from django_keyspace.store.stats.headroom import headroom
+from django_keyspace.store.stores.replicated import ReplicatedStore
+from django_keyspace.store.tables import leftovers
+from django_keyspace.store.tables.pages import PAGES
 from django_keyspace.store.writes import capacity
 from tests.store.helpers import MIB, counted, got, put, shared_rows, small_options, spare_rows, tiny_steps, val
 from tests.store.logged import Logged, Make, write

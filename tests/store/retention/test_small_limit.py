@@ -8,9 +8,9 @@ from random import Random
 import pytest
 
 from django_keyspace.store import open_store
+from django_keyspace.store.environment.access_frequency import TICKS, USAGE_FILE, Usage
 from django_keyspace.store.files import disk_space
-from django_keyspace.store.replicated import ReplicatedStore
-from django_keyspace.store.retention.access_frequency import TICKS, USAGE_FILE, Usage
+from django_keyspace.store.stores.replicated import ReplicatedStore
 from tests.store.helpers import MIB, counted, got, put, small_options
 from tests.store.logged import START_MS, Make, make, set_call, write  # noqa: F401
 

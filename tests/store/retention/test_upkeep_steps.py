@@ -8,9 +8,10 @@ from typing import Any
 
 import pytest
 
-from django_keyspace.store import Store, maintenance
-from django_keyspace.store import store as store_module
-from django_keyspace.store.concurrency.locking import WriterLock
+from django_keyspace.store import Store
+from django_keyspace.store.environment.locking import WriterLock
+from django_keyspace.store.stores import maintenance
+from django_keyspace.store.stores import standalone as store_module
 from tests.store.clocks import Clocks
 from tests.store.helpers import page_rows, put, small_options, tiny_steps
 
@@ -25,7 +26,7 @@ def clocks(monkeypatch: pytest.MonkeyPatch) -> Clocks:
 @pytest.fixture
 def store(tmp_path: Path, clocks: Clocks, monkeypatch: pytest.MonkeyPatch) -> Iterator[Store]:
     """A store whose steps are out of time at once, as beside a thread that is in long calls into C."""
-    monkeypatch.setattr("django_keyspace.store.store.UPKEEP_STEP_S", 0)
+    monkeypatch.setattr("django_keyspace.store.stores.standalone.UPKEEP_STEP_S", 0)
     monkeypatch.setattr(maintenance, "TICK_S", 600)
     store = Store(str(tmp_path / "store"), small_options())
     store._maintenance.start = lambda: True

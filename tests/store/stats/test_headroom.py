@@ -9,9 +9,9 @@ import pytest
 
 from django_keyspace.operations.collections import collection_call
 from django_keyspace.store import Store
-from django_keyspace.store.collections import pages
-from django_keyspace.store.retention.sampling import large_collections
+from django_keyspace.store.space.sampling import large_collections
 from django_keyspace.store.stats.headroom import headroom
+from django_keyspace.store.tables import pages
 from tests.store.helpers import MIB, put, small_options, spare_rows
 
 

@@ -20,10 +20,10 @@ from django_keyspace.store import Store, StoreOptions, collections, forget_store
 from django_keyspace.store.reads import queries
 from django_keyspace.store.records.record import Flag
 from django_keyspace.store.replies import size_of
+from django_keyspace.store.tables.write_transaction import WriteContext
 from django_keyspace.store.writes import costs
 from django_keyspace.store.writes.capacity import incoming_bytes
 from django_keyspace.store.writes.costs import Estimate
-from django_keyspace.store.writes.write_transaction import WriteContext
 from tests.operations import samples
 from tests.store.helpers import MIB
 from tests.store.logged import set_call

@@ -10,7 +10,7 @@ import pytest
 
 from django_keyspace.exceptions import NoSpace
 from django_keyspace.store import Store
-from django_keyspace.store.replicated import ReplicatedStore
+from django_keyspace.store.stores.replicated import ReplicatedStore
 from tests.store.helpers import MIB, small_options, val
 from tests.store.logged import options, set_call, write
 from tests.store.strategies import START_MS

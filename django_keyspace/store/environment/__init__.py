@@ -1,0 +1,1 @@
+"""One open LMDB file in one process, with its writer lock and its checkpoints."""

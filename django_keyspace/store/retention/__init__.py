@@ -1,1 +1,0 @@
-"""Decides how long records stay: expiry, clearing and eviction."""

@@ -1,0 +1,1 @@
+"""Measures how full a store is, and chooses what it evicts."""

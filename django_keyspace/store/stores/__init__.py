@@ -1,0 +1,1 @@
+"""The kinds of store, which run operations in transactions, and their upkeep."""

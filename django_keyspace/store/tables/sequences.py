@@ -1,0 +1,51 @@
+"""Keeps the automatic ids of models from being handed out twice after a power cut.
+
+Ids come in blocks. A write that creates a sequence or moves it into another block takes a checkpoint before it returns. So all
+ids that a power cut can lose lie in the block that the checkpoint has, and recovery skips the rest of that block.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from django_keyspace.operations import INT64_MAX, MODELS_BASE
+from django_keyspace.store.records.record import HEADER_BYTES, ValueType, unpack_header
+
+if TYPE_CHECKING:
+    from django_keyspace.store.tables.write_transaction import WriteContext
+
+BLOCK_IDS: Final = 1000
+_PREFIX: Final = b"s"
+"""How the key of a sequence begins in a database of models: see ``kv/persistence/key_layout.py``."""
+_INTEGER: Final = int(ValueType.INTEGER)
+
+
+def enters_block(key: bytes, value_type: int, payload: bytes, stored: bytes | None) -> bool:
+    """Return whether a write to a database of models creates a sequence or moves it into another block."""
+    if value_type != _INTEGER or not key.startswith(_PREFIX):
+        return False
+    return stored is None or _block(payload) != _block(stored[HEADER_BYTES:])
+
+
+def _block(payload: bytes) -> int:
+    return int(payload[:20]) // BLOCK_IDS if payload.isdigit() else 0
+
+
+def skip_blocks(context: WriteContext, more: int = 0) -> None:
+    """Move each sequence to the last id of its block, or of the block that lies ``more`` blocks further."""
+    for database, handle in context.databases.items():
+        cursor = context.txn.cursor(handle)
+        if database < MODELS_BASE or not cursor.set_range(_PREFIX):
+            continue
+        # Collect them first, so that the writes below do not happen under the cursor.
+        sequences = []
+        for key, stored in cursor:
+            if not key.startswith(_PREFIX):
+                break
+            sequences.append((key, stored))
+        for key, stored in sequences:
+            value_type, flags, _, _, deadline_ms, _ = unpack_header(stored)
+            if value_type == _INTEGER:
+                next_block = _block(stored[HEADER_BYTES:]) + more + 1
+                last_id = min(next_block * BLOCK_IDS - 1, INT64_MAX)
+                context.put(database, key, value_type, flags, b"%d" % last_id, deadline_ms, stored)
