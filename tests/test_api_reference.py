@@ -22,7 +22,7 @@ from django_keyspace import exceptions, keyspace, kv, kyoto
 from django_keyspace.backend import DjangoRedisCache, KeyspaceCache, batch
 from django_keyspace.backend.locks import Lock
 from django_keyspace.backend.methods.collections import CollectionMethods
-from django_keyspace.node.cli import add_arguments
+from django_keyspace.node.settings.cli import add_arguments
 from django_keyspace.operations.status_codes import Status
 from django_keyspace.testing import running_cluster, running_node
 from docs import api_reference

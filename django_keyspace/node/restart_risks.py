@@ -10,9 +10,9 @@ from typing import Final
 
 from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.node.cluster.fencing import PLACE_FILE
-from django_keyspace.node.identity import IDENTITY_FILE
 from django_keyspace.node.journal.journal import FOLDER as JOURNAL_FOLDER
 from django_keyspace.node.state.generations import POINTER_FILE
+from django_keyspace.node.state.identity import IDENTITY_FILE
 from django_keyspace.node.state.snapshot_files import FOLDER as SNAPSHOT_FOLDER
 from django_keyspace.scripting import Source, read_sources
 from django_keyspace.store.files.folder import DATA_FILE, LOCK_FILE, STATE_FILE

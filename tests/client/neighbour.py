@@ -19,9 +19,9 @@ from random import Random
 from typing import Any
 
 from django_keyspace.node.io.disk import HostDisk
+from django_keyspace.node.log.staleness_publisher import FreshnessFile
 from django_keyspace.node.state.entries import LoggedCalls
 from django_keyspace.node.state.snapshot_files import Snapshot, SnapshotStore
-from django_keyspace.node.state.staleness_publisher import FreshnessFile
 from django_keyspace.node.state.state_machine import Machine
 from django_keyspace.store import StoreOptions, clock
 from django_keyspace.store.files.folder import boot_id, process_space

@@ -16,7 +16,7 @@ from django.core.management import call_command
 from django.core.management.base import CommandError
 
 from django_keyspace.backend import KeyspaceCache
-from django_keyspace.node.suggested_commands import joining_command
+from django_keyspace.node.settings.suggested_commands import joining_command
 from django_keyspace.protocol.addresses import parse_listen
 from django_keyspace.protocol.security import is_loopback
 from django_keyspace.testing import RunningCluster, running_cluster, running_node

@@ -16,12 +16,12 @@ from typing import Any
 
 from django_keyspace.client.retry_limits import Link, shape_result
 from django_keyspace.exceptions import InvalidArgument, KeyspaceError, ProtocolError
-from django_keyspace.node.audit_log import AuditLog
 from django_keyspace.node.cluster.link import PeerLink
 from django_keyspace.node.kyoto.connection import dialect_factory
 from django_keyspace.node.kyoto.tycoon import tycoon
 from django_keyspace.node.kyoto.tyrant import tyrant
 from django_keyspace.node.redis.connection import redis_factory
+from django_keyspace.node.security.audit_log import AuditLog
 from django_keyspace.node.server import connection as connection_module
 from django_keyspace.node.server.base_connection import (
     BYTES_IN_FLIGHT_MAX,

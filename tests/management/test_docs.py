@@ -19,8 +19,8 @@ from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.management.__main__ import COMMANDS
 from django_keyspace.management.commands.keyspace_members import ACTIONS
 from django_keyspace.management.commands.keyspace_status import HEADS
-from django_keyspace.node.cli import add_arguments, config_from
-from django_keyspace.node.config import NodeConfig
+from django_keyspace.node.settings.cli import add_arguments, config_from
+from django_keyspace.node.settings.config import NodeConfig
 from tests.support.doc_pages import ROOT, blocks, codes, read, table_rows
 
 PACKAGE = ROOT / "django_keyspace"

@@ -15,7 +15,7 @@ from django.core.cache import cache
 from django_keyspace.checks.stores import check_stores
 from django_keyspace.exceptions import ForeignStore, KeyspaceError
 from django_keyspace.kyoto import KyotoTycoon
-from django_keyspace.node.data_folder import DataFolder
+from django_keyspace.node.state.data_folder import DataFolder
 from django_keyspace.store import forget_store, open_store
 from tests.management.conftest import alias_at, run
 

@@ -23,8 +23,8 @@ from django_keyspace.management.output import progress
 from django_keyspace.management.transfer import backup_file, object_copy, record_copy, run_lock
 from django_keyspace.management.transfer.record_pages import Database
 from django_keyspace.management.transfer.restore import restore_folder, restore_member
-from django_keyspace.node.data_folder import DataFolder
 from django_keyspace.node.io.disk import HostDisk
+from django_keyspace.node.state.data_folder import DataFolder
 from django_keyspace.operations import MODELS_BASE
 from django_keyspace.store import forget_store, open_store
 from tests.management.conftest import Place, alias_at, run

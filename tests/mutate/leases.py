@@ -183,7 +183,7 @@ TABLE = [
     RuntimeMutation(
         "overtake-waiting-writes",
         "lets a connection's later write pass one that waits (rule 6)",
-        "node.leases.waiting_writes.WaitingWrites._writes_ahead",
+        "node.log.waiting_writes.WaitingWrites._writes_ahead",
         always(()),
         of_grantor("6_a_waiting_write_keeps_its_place_on_its_connection_and_keys"),
     ),
@@ -225,7 +225,7 @@ TABLE = [
     RuntimeMutation(
         "followers-grant",
         "grants leases as a follower (rule 11)",
-        "node.replication.log_driver.LogDriver.may_grant",
+        "node.log.log_driver.LogDriver.may_grant",
         always(True),
         of_leaders("11_followers_grant_nothing"),
     ),
@@ -239,14 +239,14 @@ TABLE = [
     RuntimeMutation(
         "grant-during-handover",
         "grants leases while it hands over (rule 12)",
-        "node.replication.log_driver.LogDriver.may_grant",
+        "node.log.log_driver.LogDriver.may_grant",
         ignore_handovers,
         of_leaders("12_nothing_is_granted_during_a_handover"),
     ),
     RuntimeMutation(
         "grant-under-failed-writes",
         "grants leases while a failed write may still be applied (rule 13)",
-        "node.replication.log_driver.LogDriver.may_grant",
+        "node.log.log_driver.LogDriver.may_grant",
         ignore_unknown_writes,
         of_leaders("13_nothing_is_granted_while_a_failed_write_may_still_be_applied"),
     ),

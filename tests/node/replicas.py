@@ -14,10 +14,10 @@ from random import Random
 from typing import Any
 
 from django_keyspace.exceptions import KeyspaceError
+from django_keyspace.node.log.parts import Parts
 from django_keyspace.node.raft import Config, Membership, Role, SnapshotMeta, make_membership
 from django_keyspace.node.replication.driver import RaftDriver
-from django_keyspace.node.replication.parts import Parts
-from django_keyspace.node.runtime_settings import RuntimeSettings
+from django_keyspace.node.settings.runtime_settings import RuntimeSettings
 from django_keyspace.node.state.startup import open_state
 from django_keyspace.node.state.state_machine import Machine
 from django_keyspace.operations import SESSION_ID_BYTES, Call, leases

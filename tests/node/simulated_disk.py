@@ -21,8 +21,8 @@ from typing import Any
 
 import lmdb
 
-from django_keyspace.node.data_folder import STORE_FOLDER
 from django_keyspace.node.process import RunningNode
+from django_keyspace.node.state.data_folder import STORE_FOLDER
 from django_keyspace.store.environment import environment
 from django_keyspace.store.files.folder import CHECKPOINT_FILE, DATA_FILE, STATE_FILE
 from tests.support.waiting import await_condition

@@ -8,8 +8,8 @@ import pytest
 
 from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.node.cluster.node import is_clustered
-from django_keyspace.node.config import NodeConfig
-from django_keyspace.node.data_folder import DataFolder
+from django_keyspace.node.settings.config import NodeConfig
+from django_keyspace.node.state.data_folder import DataFolder
 from django_keyspace.store import forget_store, open_store
 
 

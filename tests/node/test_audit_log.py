@@ -20,9 +20,9 @@ import redis
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.client.remote import ask_node
 from django_keyspace.exceptions import AuthenticationFailed, KeyspaceError
-from django_keyspace.node import audit_log
-from django_keyspace.node.audit_log import EVENTS_MAX, AuditLog, caller_at
 from django_keyspace.node.process import free_ports, node_command, option_flags
+from django_keyspace.node.security import audit_log
+from django_keyspace.node.security.audit_log import EVENTS_MAX, AuditLog, caller_at
 from django_keyspace.protocol.addresses import Endpoint, parse_listen
 from django_keyspace.protocol.frames import Encoder
 from django_keyspace.protocol.security import make_security

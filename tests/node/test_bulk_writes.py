@@ -7,10 +7,10 @@ from random import Random
 import pytest
 
 from django_keyspace.exceptions import NotLeader
-from django_keyspace.node.bulk_writes import BULK_BYTES, BULK_ITEMS, SMALL_BYTES, TARGET_MS
-from django_keyspace.node.replication.proposals import Proposals
-from django_keyspace.node.runtime_settings import RuntimeSettings
-from django_keyspace.node.write_queue import Proposal, bytes_of, calls_of
+from django_keyspace.node.log.bulk_writes import BULK_BYTES, BULK_ITEMS, SMALL_BYTES, TARGET_MS
+from django_keyspace.node.log.proposals import Proposals
+from django_keyspace.node.log.write_queue import Proposal, bytes_of, calls_of
+from django_keyspace.node.settings.runtime_settings import RuntimeSettings
 from django_keyspace.operations.collections import collection_call
 from tests.node.replicas import delete, incr, val
 

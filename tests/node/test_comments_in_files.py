@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from django_keyspace.exceptions import ConfigurationError
-from django_keyspace.node.cli import _etcd_password
+from django_keyspace.node.settings.cli import _etcd_password
 from django_keyspace.protocol.certificates import validity_of
 from django_keyspace.protocol.shared_secret import check_secret, find_secret, read_secret, secrets_of
 from tests.node.peer_secrets import NEW, OLD, greet

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from django_keyspace.exceptions import LockTimeout, NoSpace, Overloaded, StorageError
-from django_keyspace.node.commit_log import GROUPS_MAX, LocalLog
-from django_keyspace.node.runtime_settings import GROUP_CALLS_MAX
+from django_keyspace.node.log.commit_log import GROUPS_MAX, LocalLog
+from django_keyspace.node.settings.runtime_settings import GROUP_CALLS_MAX
 
 
 class FakeStore:
@@ -175,7 +175,7 @@ async def test_small_groups_are_written_inline_when_no_sync_is_needed() -> None:
 
 @pytest.fixture
 def no_group_is_slow(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("django_keyspace.node.commit_log.INLINE_MS_MAX", 3_600_000)
+    monkeypatch.setattr("django_keyspace.node.log.commit_log.INLINE_MS_MAX", 3_600_000)
 
 
 @pytest.mark.usefixtures("no_group_is_slow")
@@ -275,7 +275,7 @@ async def test_held_lock_or_ordering_sends_groups_to_the_store_thread() -> None:
 
 
 async def test_slow_group_moves_writes_to_the_store_thread(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("django_keyspace.node.commit_log.BACKOFF_S_MIN", 3_600.0)
+    monkeypatch.setattr("django_keyspace.node.log.commit_log.BACKOFF_S_MIN", 3_600.0)
     store = QuickStore()
     log = LocalLog(store, asyncio.get_running_loop(), may_write_inline=True)
     store.slow_s = 0.02
@@ -286,7 +286,7 @@ async def test_slow_group_moves_writes_to_the_store_thread(monkeypatch: pytest.M
 
 
 async def test_inline_writes_resume_after_the_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("django_keyspace.node.commit_log.BACKOFF_S_MIN", 0.0)
+    monkeypatch.setattr("django_keyspace.node.log.commit_log.BACKOFF_S_MIN", 0.0)
     store = QuickStore()
     log = LocalLog(store, asyncio.get_running_loop(), may_write_inline=True)
     store.slow_s = 0.02

@@ -19,11 +19,11 @@ from django.test import override_settings
 
 from django_keyspace.exceptions import ConfigurationError, ForeignStore, StorageError
 from django_keyspace.node.__main__ import main
-from django_keyspace.node.cli import add_arguments, config_from
-from django_keyspace.node.config import NodeConfig, format_address, parse_listen, parse_size
-from django_keyspace.node.data_folder import DataFolder
 from django_keyspace.node.log_format import JsonFormatter
-from django_keyspace.node.tls import ServerTls
+from django_keyspace.node.security.tls import ServerTls
+from django_keyspace.node.settings.cli import add_arguments, config_from
+from django_keyspace.node.settings.config import NodeConfig, format_address, parse_listen, parse_size
+from django_keyspace.node.state.data_folder import DataFolder
 
 SOUND: dict[str, Any] = {"node_id": "n1", "host": "127.0.0.1", "port": 0, "data": "folder"}
 

@@ -14,12 +14,12 @@ import pytest
 
 from django_keyspace.exceptions import ChangeRefused, DiskFailed, KeyspaceError, NoSpace, StorageError
 from django_keyspace.node import single_to_cluster
-from django_keyspace.node.commit_log import LocalLog
-from django_keyspace.node.config import NodeConfig
-from django_keyspace.node.data_folder import DataFolder
-from django_keyspace.node.identity import IDENTITY_FILE, read_identity
 from django_keyspace.node.io.scheduler import LoopScheduler
+from django_keyspace.node.log.commit_log import LocalLog
+from django_keyspace.node.settings.config import NodeConfig
 from django_keyspace.node.single_to_cluster import PENDING_IDENTITY_FILE, Conversion, remove_unfinished_conversion
+from django_keyspace.node.state.data_folder import DataFolder
+from django_keyspace.node.state.identity import IDENTITY_FILE, read_identity
 from django_keyspace.store import Store
 from django_keyspace.testing import RunningNode, running_node
 from django_keyspace.testing.cluster import ask_node, await_found

@@ -16,9 +16,9 @@ from unittest import mock
 import pytest
 import trustme
 
-from django_keyspace.node.config import NodeConfig
-from django_keyspace.node.credential_reload import CredentialReloader
-from django_keyspace.node.tls import ServerTls
+from django_keyspace.node.security.credential_reload import CredentialReloader
+from django_keyspace.node.security.tls import ServerTls
+from django_keyspace.node.settings.config import NodeConfig
 from django_keyspace.protocol.certificates import validity_of
 from django_keyspace.protocol.security import make_security
 from django_keyspace.protocol.shared_secret import secrets_of
@@ -162,7 +162,7 @@ def test_only_sighup_loads_a_certificate_that_drops_the_members_name(
 
 
 async def test_changed_certificates_do_not_reload_the_secret(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("django_keyspace.node.credential_reload.POLL_INTERVAL_S", 0.01)
+    monkeypatch.setattr("django_keyspace.node.security.credential_reload.POLL_INTERVAL_S", 0.01)
     files, taken = Certificates(tmp_path), []
     (file := tmp_path / "secret").write_bytes(NEW)
     file.chmod(0o600)

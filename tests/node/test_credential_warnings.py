@@ -21,12 +21,12 @@ from cryptography.hazmat.primitives.serialization import (
 
 from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.node.__main__ import main
-from django_keyspace.node.cli import config_from
-from django_keyspace.node.config import NodeConfig
-from django_keyspace.node.credential_reload import CredentialReloader
-from django_keyspace.node.etcd.options import EtcdOptions
 from django_keyspace.node.process import option_flags
-from django_keyspace.node.tls import ServerTls
+from django_keyspace.node.security.credential_reload import CredentialReloader
+from django_keyspace.node.security.tls import ServerTls
+from django_keyspace.node.settings.cli import config_from
+from django_keyspace.node.settings.config import NodeConfig
+from django_keyspace.node.settings.etcd_options import EtcdOptions
 from django_keyspace.protocol.certificates import certificates_of
 from django_keyspace.protocol.security import make_security
 from tests.support.certificates import Certificates, name_issuer_by_serial, root_pem

@@ -28,8 +28,8 @@ from django_keyspace import keyspace
 from django_keyspace.backend import DjangoRedisCache, DurableCache, KeyspaceCache
 from django_keyspace.exceptions import DamagedStore, NoConnection, UnknownOutcome
 from django_keyspace.kyoto import KyotoTycoon
-from django_keyspace.node.data_folder import STORE_FOLDER
 from django_keyspace.node.process import free_ports
+from django_keyspace.node.state.data_folder import STORE_FOLDER
 from django_keyspace.operations import MODELS_BASE
 from django_keyspace.store import Store, StoreOptions, open_store
 from django_keyspace.store.files.folder import DATA_FILE, FAILED_SYNC_FILE

@@ -12,7 +12,7 @@ import pytest
 
 from django_keyspace.client.remote import RemoteEngine
 from django_keyspace.exceptions import KeyspaceError
-from django_keyspace.node.commit_log import LocalLog
+from django_keyspace.node.log.commit_log import LocalLog
 from django_keyspace.node.raft import messages
 from django_keyspace.node.server.monitoring.metrics import BUCKETS_S, Histogram, Metrics
 from django_keyspace.protocol.addresses import parse_location

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from django_keyspace.node.cli import FLAGS, Flag, add_arguments, config_from
-from django_keyspace.node.config import NodeConfig
+from django_keyspace.node.settings.cli import FLAGS, Flag, add_arguments, config_from
+from django_keyspace.node.settings.config import NodeConfig
 
 SAMPLES = {
     **dict.fromkeys(("NAME", "DIR", "FILE", "PATH", "GROUP"), ("first", "second")),

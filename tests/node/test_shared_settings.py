@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from django_keyspace.node.cli import FLAGS, add_arguments, config_from
-from django_keyspace.node.config import NodeConfig
-from django_keyspace.node.shared_settings import OWN, SHARED, shared_flags, shared_values
-from django_keyspace.node.suggested_commands import joining_command
-from django_keyspace.node.tls import ServerTls
+from django_keyspace.node.security.tls import ServerTls
+from django_keyspace.node.settings.cli import FLAGS, add_arguments, config_from
+from django_keyspace.node.settings.config import NodeConfig
+from django_keyspace.node.settings.shared_settings import OWN, SHARED, shared_flags, shared_values
+from django_keyspace.node.settings.suggested_commands import joining_command
 from tests.support.certificates import Certificates
 from tests.support.doc_pages import read, table_rows
 

@@ -26,7 +26,7 @@ from django_keyspace.exceptions import (
     UnknownOutcome,
 )
 from django_keyspace.management.cluster.health import Health
-from django_keyspace.node.data_folder import STORE_FOLDER
+from django_keyspace.node.state.data_folder import STORE_FOLDER
 from django_keyspace.store.files.folder import CHECKPOINT_FILE, FAILED_SYNC_FILE, STATE_FILE
 from django_keyspace.testing import running_node
 from tests.management.conftest import Ran, run

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from django_keyspace.node.tls import ServerTls
+from django_keyspace.node.security.tls import ServerTls
 from django_keyspace.protocol.security import Security, Tls
 from tests.support.certificates import Certificates
 

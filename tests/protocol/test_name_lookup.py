@@ -20,9 +20,9 @@ from django_keyspace._platform import steady_s
 from django_keyspace.client.remote import RemoteEngine
 from django_keyspace.exceptions import DeadlineExceeded, NoConnection
 from django_keyspace.node.cluster import connect
-from django_keyspace.node.config import NodeConfig
 from django_keyspace.node.process import node_environment
-from django_keyspace.node.reachability import warn_about_loopback
+from django_keyspace.node.settings.config import NodeConfig
+from django_keyspace.node.settings.reachability import warn_about_loopback
 from django_keyspace.protocol import name_lookup
 from django_keyspace.protocol.addresses import Endpoint
 from tests.support.cleanup import our_threads

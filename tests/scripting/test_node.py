@@ -13,11 +13,11 @@ import pytest
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.client.remote import remote_engine
 from django_keyspace.exceptions import KeyspaceError, NoConnection, NotLeader, Overloaded, ScriptFailed, ScriptTimeout
-from django_keyspace.node.commit_log import LocalLog
-from django_keyspace.node.runtime_settings import GROUP_BYTES_MAX
-from django_keyspace.node.script_barrier import Hold
+from django_keyspace.node.log.commit_log import LocalLog
+from django_keyspace.node.log.script_barrier import Hold
 from django_keyspace.node.server import scripts
 from django_keyspace.node.server.scripts import ScriptService
+from django_keyspace.node.settings.runtime_settings import GROUP_BYTES_MAX
 from django_keyspace.operations.collections import collection_call
 from django_keyspace.scripting import runner as runner_module
 from django_keyspace.scripting import script_call, script_result

@@ -9,11 +9,11 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 from unittest.mock import patch
 
-from django_keyspace.node import bulk_writes
+from django_keyspace.node.log import bulk_writes
+from django_keyspace.node.log.parts import Parts
 from django_keyspace.node.raft import Config
 from django_keyspace.node.replication.driver import RaftDriver
-from django_keyspace.node.replication.parts import Parts
-from django_keyspace.node.runtime_settings import RuntimeSettings
+from django_keyspace.node.settings.runtime_settings import RuntimeSettings
 from django_keyspace.node.state.entries import ENTRY_VERSION
 from django_keyspace.node.state.startup import open_state
 from django_keyspace.node.state.state_machine import Machine

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any
 from django_keyspace.node.cluster import relocation
 from django_keyspace.node.cluster.bootstrap import NotYet, State
 from django_keyspace.node.cluster.fencing import Fence, StaleFolder, StartHistory
-from django_keyspace.node.identity import address_of, member_info
 from django_keyspace.node.raft import MOVE, Change, Membership
+from django_keyspace.node.state.identity import address_of, member_info
 from tests.sim.assembly import CLUSTER
 from tests.sim.world import Violated
 

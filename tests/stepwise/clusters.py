@@ -7,8 +7,8 @@ from pathlib import Path
 
 from django_keyspace.node.cluster.bootstrap import JOIN_TIMEOUT_S
 from django_keyspace.node.etcd.interfaces import Read
-from django_keyspace.node.runtime_settings import RuntimeSettings
 from django_keyspace.node.server.scripts import CLEAR_WAIT_S
+from django_keyspace.node.settings.runtime_settings import RuntimeSettings
 from django_keyspace.node.state.snapshot_transfer import RETRIES_MAX
 from tests.node.etcd.fake import FakeEtcd
 from tests.node.replicas import MS

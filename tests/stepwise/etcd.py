@@ -7,12 +7,12 @@ from pathlib import Path
 from typing import Any
 
 from django_keyspace.exceptions import KeyspaceError, NoConnection
-from django_keyspace.node.config import NodeConfig, parse_listen
-from django_keyspace.node.data_folder import DataFolder
-from django_keyspace.node.etcd.address import EtcdAddress
 from django_keyspace.node.etcd.interfaces import EtcdUnknown, Events, Put
 from django_keyspace.node.etcd.keys import Keys
 from django_keyspace.node.etcd.node import EtcdMember
+from django_keyspace.node.settings.config import NodeConfig, parse_listen
+from django_keyspace.node.settings.etcd_address import EtcdAddress
+from django_keyspace.node.state.data_folder import DataFolder
 from django_keyspace.operations import Call
 from tests.node.etcd.fake import FakeClient, FakeEtcd
 from tests.node.etcd.fleet import answer_copy_request

@@ -12,16 +12,16 @@ from typing import Any
 from unittest.mock import patch
 
 from django_keyspace.exceptions import KeyspaceError
-from django_keyspace.node import identity
 from django_keyspace.node.cluster import link, peers
 from django_keyspace.node.cluster import node as raft_node
 from django_keyspace.node.cluster.joining_listener import JoiningConnection
-from django_keyspace.node.config import NodeConfig
-from django_keyspace.node.data_folder import DataFolder
 from django_keyspace.node.etcd import node as etcd_node
 from django_keyspace.node.server import scripts
 from django_keyspace.node.server.retried_writes import RetriedWrites
 from django_keyspace.node.server.tls_listener import listen_without_server
+from django_keyspace.node.settings.config import NodeConfig
+from django_keyspace.node.state import identity
+from django_keyspace.node.state.data_folder import DataFolder
 from django_keyspace.node.state.state_machine import Machine
 from django_keyspace.operations import Call, unwrap_once
 from django_keyspace.scripting import runner

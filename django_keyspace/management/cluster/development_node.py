@@ -11,7 +11,7 @@ from django.core.management.base import CommandError
 from django_keyspace._utils.permissions import require_permission
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.management.targets import target_from
-from django_keyspace.node.identity import IDENTITY_FILE
+from django_keyspace.node.state.identity import IDENTITY_FILE
 from django_keyspace.operations import DATABASES_DEFAULT
 from django_keyspace.store import forget_store
 

@@ -14,8 +14,8 @@ from django_keyspace._platform.processes import shell_command
 from django_keyspace._utils.volumes import folder_content
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError
 from django_keyspace.management.transfer.run_lock import run_lock
-from django_keyspace.node.identity import IDENTITY_FILE
 from django_keyspace.node.io.disk import NEW_SUFFIX, HostDisk
+from django_keyspace.node.state.identity import IDENTITY_FILE
 from django_keyspace.store.files.file_ownership import ignore_os_errors
 from django_keyspace.store.files.folder import DATA_FILE, LOCK_FILE, STATE_FILE, Folder
 from django_keyspace.store.files.unfinished_restore import STAGING_FOLDER, has_unfinished_restore

@@ -39,8 +39,8 @@ from django_keyspace.node.cluster.handshake import JOIN, STATE, OutgoingHandshak
 from django_keyspace.node.cluster.link import PeerLink
 from django_keyspace.node.cluster.peers import Answer, Credentials
 from django_keyspace.node.cluster.settings_agreement import require_same_store
-from django_keyspace.node.identity import Identity, address_of, member_info, name_of, new_cluster_id
 from django_keyspace.node.raft import BadMessage, Membership, make_membership, membership_from_bytes
+from django_keyspace.node.state.identity import Identity, address_of, member_info, name_of, new_cluster_id
 
 logger = logging.getLogger("django_keyspace.node")
 

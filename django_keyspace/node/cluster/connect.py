@@ -8,7 +8,7 @@ from typing import Final
 
 from django_keyspace.exceptions import AuthenticationFailed, NoConnection, ProtocolError
 from django_keyspace.node.cluster.link import PeerLink
-from django_keyspace.node.config import parse_listen
+from django_keyspace.node.settings.config import parse_listen
 from django_keyspace.protocol.name_lookup import about_lookup, connect_protocol
 
 DIAL_TIMEOUT_S: Final = 5.0

@@ -25,8 +25,8 @@ from time import monotonic
 from typing import Any, Final, Protocol, cast
 
 from django_keyspace.exceptions import KeyspaceError, NoConnection, ProtocolError
-from django_keyspace.node.audit_log import UNKNOWN_CALLER, caller_of
 from django_keyspace.node.cluster.handshake import IncomingHandshake, OutgoingHandshake, PeerHello
+from django_keyspace.node.security.audit_log import UNKNOWN_CALLER, caller_of
 from django_keyspace.protocol.arriving import ArrivingBody
 from django_keyspace.protocol.frames import (
     CONNECTION_ID,

@@ -22,8 +22,8 @@ from django_keyspace.exceptions import ConfigurationError, KeyspaceError, NodeRe
 from django_keyspace.node.cluster.bootstrap import Applicant, NotYet, State, ask
 from django_keyspace.node.cluster.handshake import STATE, PeerHello
 from django_keyspace.node.cluster.peers import Answer
-from django_keyspace.node.identity import address_of, addresses_of, name_of
 from django_keyspace.node.raft import Membership
+from django_keyspace.node.state.identity import address_of, addresses_of, name_of
 
 logger = logging.getLogger("django_keyspace.node")
 

@@ -19,9 +19,9 @@ from django_keyspace.node.etcd.history import History
 from django_keyspace.node.etcd.nodes import Directory
 from django_keyspace.node.etcd.shared_snapshots import SharedSnapshots
 from django_keyspace.node.io.interfaces import Scheduler
+from django_keyspace.node.log.applier import THREAD as APPLIER
+from django_keyspace.node.log.parts import NodeParts
 from django_keyspace.node.raft import make_membership
-from django_keyspace.node.replication.applier import THREAD as APPLIER
-from django_keyspace.node.replication.parts import NodeParts
 from django_keyspace.node.state.snapshot_files import THREAD, Snapshot, SnapshotStore, SnapshotWriter
 from django_keyspace.operations import Call
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 
 from django_keyspace.exceptions import ConfigurationError
-from django_keyspace.node.etcd.address import EtcdAddress, parse_etcd_address
 from django_keyspace.node.etcd.interfaces import Etcd
-from django_keyspace.node.etcd.options import EtcdOptions
+from django_keyspace.node.settings.etcd_address import EtcdAddress, parse_etcd_address
+from django_keyspace.node.settings.etcd_options import EtcdOptions
 
 
 def require_packages() -> None:

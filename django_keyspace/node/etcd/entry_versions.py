@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 from django_keyspace.node.etcd.interfaces import Delete, Etcd, KeyValue, Read
 from django_keyspace.node.etcd.keys import Keys, read_entry, read_head, value_of
 from django_keyspace.node.io.clock import NodeClock
-from django_keyspace.node.replication.log_driver import Readers
+from django_keyspace.node.log.log_driver import Readers
 from django_keyspace.node.state.entries import ENTRY_VERSION, ENTRY_VERSION_BASE, version_of_entry
 
 if TYPE_CHECKING:

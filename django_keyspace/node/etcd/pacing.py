@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from django_keyspace.node.io.clock import NodeClock
 from django_keyspace.node.io.interfaces import Scheduler
-from django_keyspace.node.write_queue import Done
+from django_keyspace.node.log.write_queue import Done
 
 DELAY_MS_MAX: Final = 2_000
 """Well below a client's default timeout."""

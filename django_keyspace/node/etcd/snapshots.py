@@ -7,9 +7,9 @@ from collections.abc import Callable
 from typing import Final
 
 from django_keyspace.exceptions import DiskFailed, KeyspaceError
+from django_keyspace.node.log.disk_space import Room, StoreSpace
+from django_keyspace.node.log.parts import NodeParts
 from django_keyspace.node.raft import make_membership
-from django_keyspace.node.replication.disk_space import Room, StoreSpace
-from django_keyspace.node.replication.parts import NodeParts
 from django_keyspace.node.state.snapshot_files import THREAD, Snapshot
 
 logger = logging.getLogger("django_keyspace.node")

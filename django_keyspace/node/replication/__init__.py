@@ -1,1 +1,1 @@
-"""Drives the consensus core: proposes writes, persists and applies entries, answers reads."""
+"""Drives the consensus core: persists its entries, sends its messages and snapshots, and changes the membership."""

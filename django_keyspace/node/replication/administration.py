@@ -6,12 +6,12 @@ from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING, Final
 
 from django_keyspace.exceptions import ChangeRefused
-from django_keyspace.node.config import format_address, parse_listen
-from django_keyspace.node.identity import member_info, name_of
+from django_keyspace.node.log.log_driver import ChangeDone
+from django_keyspace.node.log.parts import RuntimeStatus
 from django_keyspace.node.raft import MOVE, PROMOTE, Change, Membership
-from django_keyspace.node.replication.log_driver import ChangeDone
-from django_keyspace.node.replication.parts import RuntimeStatus
+from django_keyspace.node.settings.config import format_address, parse_listen
 from django_keyspace.node.state.entries import ENTRY_VERSION, oldest_release
+from django_keyspace.node.state.identity import member_info, name_of
 from django_keyspace.operations import Call
 from django_keyspace.operations.node_status import ClusterStatus, MemberStatus
 

@@ -10,12 +10,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from django_keyspace.exceptions import KeyspaceError, NoSpace, NotLeader
-from django_keyspace.node.identity import name_of
+from django_keyspace.node.log.disk_space import full_disks
 from django_keyspace.node.raft import NOOP, AppendRequest, Role
 from django_keyspace.node.raft.quorum import majority
-from django_keyspace.node.replication.disk_space import full_disks
 from django_keyspace.node.replication.member_addresses import MemberDirectory
 from django_keyspace.node.replication.member_room import RECOVERY_CHECKS, MemberRoom
+from django_keyspace.node.state.identity import name_of
 
 if TYPE_CHECKING:
     from django_keyspace.node.replication.driver import RaftDriver

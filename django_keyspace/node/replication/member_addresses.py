@@ -15,9 +15,9 @@ from django_keyspace.exceptions import (
     ValueTooLarge,
 )
 from django_keyspace.node import raft as consensus
-from django_keyspace.node.identity import address_of, name_of
 from django_keyspace.node.io.clock import NodeClock
-from django_keyspace.node.replication.disk_space import full_disks
+from django_keyspace.node.log.disk_space import full_disks
+from django_keyspace.node.state.identity import address_of, name_of
 from django_keyspace.operations.results import MemberRow, Members
 
 logger = logging.getLogger("django_keyspace.node")

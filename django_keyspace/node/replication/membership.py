@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 from django_keyspace.exceptions import ChangeRefused, DeadlineExceeded, KeyspaceError
 from django_keyspace.node import raft as consensus
 from django_keyspace.node.io.interfaces import Links, Scheduler
-from django_keyspace.node.replication.log_driver import ChangeDone
+from django_keyspace.node.log.log_driver import ChangeDone
 
 if TYPE_CHECKING:
     from django_keyspace.node.replication.driver import RaftDriver

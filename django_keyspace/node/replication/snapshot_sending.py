@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Final
 
 from django_keyspace.exceptions import StorageError
 from django_keyspace.node.io.interfaces import Handle
+from django_keyspace.node.log.parts import Parts
 from django_keyspace.node.raft import SnapshotRequest, to_wire
-from django_keyspace.node.replication.parts import Parts
 from django_keyspace.node.state.snapshot_files import THREAD as FILES_THREAD
 from django_keyspace.node.state.snapshot_transfer import (
     DONE,

@@ -18,7 +18,7 @@ from django_keyspace.exceptions import (
     UnknownOutcome,
     error_from_code,
 )
-from django_keyspace.node.config import parse_listen
+from django_keyspace.node.settings.config import parse_listen
 from django_keyspace.operations import CHANGES, Call
 from django_keyspace.protocol.addresses import Endpoint
 from django_keyspace.protocol.frames import (

@@ -15,9 +15,9 @@ from functools import partial
 from typing import Any, Final
 
 from django_keyspace.exceptions import KeyspaceError, Overloaded, StorageError
-from django_keyspace.node.bulk_writes import SMALL_BYTES
-from django_keyspace.node.commit_log import ReplicatedLog
-from django_keyspace.node.write_queue import Done, Proposal
+from django_keyspace.node.log.bulk_writes import SMALL_BYTES
+from django_keyspace.node.log.commit_log import ReplicatedLog
+from django_keyspace.node.log.write_queue import Done, Proposal
 from django_keyspace.operations import Call, wrap_once
 from django_keyspace.store.environment.environment import Environment
 from django_keyspace.store.tables import deduplication

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from typing import Final, Protocol
 
 from django_keyspace._utils.rate_limited_log import RateLimitedLog
-from django_keyspace.node.audit_log import AuditLog, Caller, caller_at
+from django_keyspace.node.security.audit_log import AuditLog, Caller, caller_at
 from django_keyspace.node.server.interfaces import SPARE_CONNECTIONS
 from django_keyspace.node.server.unauthenticated import UnauthenticatedConnections
 

@@ -14,9 +14,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from django_keyspace.exceptions import StorageError, UnknownOutcome
+from django_keyspace.node.log.write_queue import Done
 from django_keyspace.node.server.output_memory import OUTPUT_BYTES_HIGH
 from django_keyspace.node.server.retried_writes import RetriedWrites
-from django_keyspace.node.write_queue import Done
 from django_keyspace.operations import BY_KEY, OPERATIONS, WRITES, Call, changes_data, expands, is_retry
 from django_keyspace.store.environment.environment import Environment
 from django_keyspace.store.space.eviction import Address

@@ -1,1 +1,1 @@
-"""A node's state: the state machine that applies log entries, and its snapshots."""
+"""A node's state: its data folder and identity, the state machine that applies log entries, and its snapshots."""

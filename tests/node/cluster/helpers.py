@@ -14,9 +14,9 @@ import pytest
 from django_keyspace.node.cluster.handshake import LINK, PeerHello
 from django_keyspace.node.cluster.joining_listener import JoiningConnection
 from django_keyspace.node.cluster.peers import Credentials, Peers
-from django_keyspace.node.identity import member_info
 from django_keyspace.node.raft import BadMessage, Membership, make_membership
-from django_keyspace.node.tls import ServerTls
+from django_keyspace.node.security.tls import ServerTls
+from django_keyspace.node.state.identity import member_info
 from tests.support.certificates import Certificates
 from tests.support.waiting import until
 

@@ -26,10 +26,10 @@ from django_keyspace.node.cluster.handshake import ASK, LINK, PeerHello
 from django_keyspace.node.cluster.join_requests import JoinHandler
 from django_keyspace.node.cluster.node import is_clustered, rejoin_command
 from django_keyspace.node.cluster.peers import Credentials
-from django_keyspace.node.config import NodeConfig
-from django_keyspace.node.data_folder import DataFolder
-from django_keyspace.node.identity import Identity, addresses_of, member_info, name_of
 from django_keyspace.node.raft import ADD, REMOVE, Change, Membership, make_membership
+from django_keyspace.node.settings.config import NodeConfig
+from django_keyspace.node.state.data_folder import DataFolder
+from django_keyspace.node.state.identity import Identity, addresses_of, member_info, name_of
 from tests.node.cluster.helpers import Node
 from tests.support.waiting import until
 

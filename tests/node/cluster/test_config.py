@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from django_keyspace.exceptions import ConfigurationError
-from django_keyspace.node.cli import add_arguments, config_from
-from django_keyspace.node.config import NodeConfig
-from django_keyspace.node.runtime_settings import Growing
+from django_keyspace.node.settings.cli import add_arguments, config_from
+from django_keyspace.node.settings.config import NodeConfig
+from django_keyspace.node.settings.runtime_settings import Growing
 
 OTHERS = ["--peer", "n2=10.0.0.2:7080", "--peer", "n3=[::1]:7081"]
 

@@ -15,8 +15,6 @@ from django_keyspace.exceptions import ConfigurationError, DamagedJournal, NotSu
 from django_keyspace.management.commands import keyspace_recover
 from django_keyspace.node.cluster import disaster_recovery
 from django_keyspace.node.cluster.disaster_recovery import Findings, Recovery
-from django_keyspace.node.data_folder import DataFolder
-from django_keyspace.node.identity import Identity, addresses_of, member_info, read_identity, write_identity
 from django_keyspace.node.io.disk import HostDisk
 from django_keyspace.node.journal import Batch, Journal
 from django_keyspace.node.raft import (
@@ -31,7 +29,9 @@ from django_keyspace.node.raft import (
     bootstrap_snapshot,
     make_membership,
 )
+from django_keyspace.node.state.data_folder import DataFolder
 from django_keyspace.node.state.entries import logged_calls, pack_calls
+from django_keyspace.node.state.identity import Identity, addresses_of, member_info, read_identity, write_identity
 from django_keyspace.node.state.snapshot_files import Snapshot
 from django_keyspace.node.state.startup import open_state
 from django_keyspace.node.state.state_machine import Machine

@@ -18,9 +18,9 @@ from django_keyspace.node.cluster.fencing import (
     read_start_history,
     write_start_history,
 )
-from django_keyspace.node.identity import member_info
 from django_keyspace.node.io.disk import HostDisk
 from django_keyspace.node.raft import make_membership
+from django_keyspace.node.state.identity import member_info
 from tests.node.cluster.helpers import Node, members_of, started, until_linked
 from tests.support.waiting import until
 

@@ -16,9 +16,9 @@ from django_keyspace.node.cluster import peers
 from django_keyspace.node.cluster.bootstrap import Applicant, ask
 from django_keyspace.node.cluster.handshake import ASK, PEER_VERSION, PeerHello
 from django_keyspace.node.cluster.peers import Credentials, kind_of
-from django_keyspace.node.identity import Identity, member_info
 from django_keyspace.node.raft import AppendRequest, Entry, Heartbeat, Membership, make_membership, to_wire
 from django_keyspace.node.replication.peer_messages import RAFT
+from django_keyspace.node.state.identity import Identity, member_info
 from django_keyspace.protocol.frames import Encoder
 from tests.node.cluster.helpers import IDS, Node, members_of, tls_of, until_linked
 from tests.node.cluster.helpers import started as started

@@ -10,8 +10,8 @@ from django_keyspace.exceptions import NodeRemoved
 from django_keyspace.node.cluster.bootstrap import NotYet, State
 from django_keyspace.node.cluster.relocation import KnownElsewhere, decide
 from django_keyspace.node.exit_codes import exit_code
-from django_keyspace.node.identity import member_info
 from django_keyspace.node.raft import MOVE, Change, Membership, make_membership
+from django_keyspace.node.state.identity import member_info
 
 IDS = ("n1.a", "n2.b", "n3.c")
 OLD = {"n1.a": "old1:1", "n2.b": "old2:1", "n3.c": "old3:1"}

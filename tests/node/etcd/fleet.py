@@ -13,8 +13,8 @@ from django_keyspace.node.etcd.driver import EtcdDriver
 from django_keyspace.node.etcd.interfaces import Put
 from django_keyspace.node.etcd.keys import Keys, NodeFacts
 from django_keyspace.node.etcd.shared_snapshots import SharedSnapshots
-from django_keyspace.node.replication.parts import NodeParts
-from django_keyspace.node.runtime_settings import RuntimeSettings
+from django_keyspace.node.log.parts import NodeParts
+from django_keyspace.node.settings.runtime_settings import RuntimeSettings
 from django_keyspace.node.state.entries import ENTRY_VERSION
 from django_keyspace.node.state.generations import snapshot_to_start_from
 from django_keyspace.node.state.snapshot_files import SnapshotStore

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from django_keyspace.node.etcd.options import EtcdOptions
 from django_keyspace.node.process import free_ports
+from django_keyspace.node.settings.etcd_options import EtcdOptions
 from tests.support.certificates import Certificates
 
 needs_etcd = pytest.mark.skipif(shutil.which("etcd") is None, reason="etcd is not installed (Debian: etcd-server)")

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from django_keyspace.exceptions import ConfigurationError
-from django_keyspace.node.etcd.address import EtcdAddress, parse_etcd_address
 from django_keyspace.node.etcd.connecting import connect
-from django_keyspace.node.etcd.options import EtcdOptions
+from django_keyspace.node.settings.etcd_address import EtcdAddress, parse_etcd_address
+from django_keyspace.node.settings.etcd_options import EtcdOptions
 from django_keyspace.protocol.addresses import Endpoint
 from tests.support.certificates import Certificates
 
@@ -84,7 +84,7 @@ def test_without_h2_the_error_names_the_extra() -> None:
     code = (
         "import sys; sys.modules['h2'] = None\n"
         "from django_keyspace.node.etcd.connecting import connect\n"
-        "from django_keyspace.node.etcd.options import EtcdOptions\n"
+        "from django_keyspace.node.settings.etcd_options import EtcdOptions\n"
         "connect('etcd://127.0.0.1/shop', EtcdOptions(), None)"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)

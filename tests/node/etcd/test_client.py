@@ -16,8 +16,8 @@ import pytest
 
 from django_keyspace.node.etcd.connecting import connect
 from django_keyspace.node.etcd.interfaces import Compare, Done, Etcd, EtcdError, EtcdUnknown, Events, Put, Read
-from django_keyspace.node.etcd.options import EtcdOptions
 from django_keyspace.node.process import free_ports
+from django_keyspace.node.settings.etcd_options import EtcdOptions
 from tests.node.etcd.conftest import Heard, ask
 from tests.node.etcd.servers import RealEtcd, needs_etcd
 from tests.support.certificates import Certificates
@@ -141,7 +141,7 @@ def test_the_connection_prints_nothing(tmp_path: Path) -> None:
     code = f"""
 import asyncio, logging
 from django_keyspace.node.etcd.connecting import connect
-from django_keyspace.node.etcd.options import EtcdOptions
+from django_keyspace.node.settings.etcd_options import EtcdOptions
 logging.basicConfig(level=logging.DEBUG, format="%(name)s")
 async def main():
     client = connect("etcd://127.0.0.1:{port}/x", EtcdOptions(timeout_ms=300), asyncio.get_running_loop())

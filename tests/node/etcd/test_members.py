@@ -11,9 +11,9 @@ import pytest
 
 from django_keyspace.node.etcd.connecting import connect
 from django_keyspace.node.etcd.interfaces import Done, Etcd, EtcdError, EtcdUnknown, Put, Read
-from django_keyspace.node.etcd.options import EtcdOptions
 from django_keyspace.node.etcd.rpc import messages
 from django_keyspace.node.etcd.rpc.quota import read_quota
+from django_keyspace.node.settings.etcd_options import EtcdOptions
 from django_keyspace.protocol.addresses import Endpoint
 from tests.node.etcd.conftest import Heard, ask
 from tests.node.etcd.servers import RealEtcd

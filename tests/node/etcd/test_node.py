@@ -17,10 +17,10 @@ from django.core.management import call_command
 from django.core.management.base import CommandError
 
 from django_keyspace.exceptions import ConfigurationError, TransportError
-from django_keyspace.node.cli import config_from
-from django_keyspace.node.config import NodeConfig
 from django_keyspace.node.config_check import check
 from django_keyspace.node.process import NodeDidNotStart, RunningNode, free_ports, option_flags
+from django_keyspace.node.settings.cli import config_from
+from django_keyspace.node.settings.config import NodeConfig
 from django_keyspace.testing import running_cluster
 from django_keyspace.testing.cluster import ask_node, await_found
 from tests.cluster.releases import NEXT, OURS, files_of, make_release

@@ -8,8 +8,8 @@ from typing import Any
 
 from django_keyspace.node.leases.grantor import Grantor
 from django_keyspace.node.leases.popularity import FIRST_READS
-from django_keyspace.node.leases.waiting_writes import WaitingWrites
-from django_keyspace.node.write_queue import Leases, Proposal, WriteQueue
+from django_keyspace.node.log.waiting_writes import WaitingWrites
+from django_keyspace.node.log.write_queue import Leases, Proposal, WriteQueue
 from django_keyspace.operations import Call
 from django_keyspace.store.records.record import Flag, ValueType, pack_header
 

@@ -9,7 +9,7 @@ import pytest
 from django_keyspace.node.leases import grantor, jobs, marks, popularity
 from django_keyspace.node.leases.changed_keys import changes_of
 from django_keyspace.node.leases.popularity import FIRST_READS, LATER_READS, UNCHANGED_MS
-from django_keyspace.node.write_queue import Proposal
+from django_keyspace.node.log.write_queue import Proposal
 from django_keyspace.operations import OPERATIONS, UNCHANGED
 from django_keyspace.operations.collections import collection_call
 from django_keyspace.operations.leases import WAIT_MS

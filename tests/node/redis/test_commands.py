@@ -17,8 +17,8 @@ import pytest
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.kyoto import KyotoTycoon
-from django_keyspace.node.config import NodeConfig
 from django_keyspace.node.redis.connection import RedisConnection
+from django_keyspace.node.settings.config import NodeConfig
 from django_keyspace.store.records.record import ValueType
 from django_keyspace.testing import RunningNode, running_node
 from tests.node.redis.helpers import address_of

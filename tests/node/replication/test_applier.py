@@ -10,10 +10,10 @@ import pytest
 
 from django_keyspace.exceptions import KeyspaceError, NoSpace, NotANumber, StorageError
 from django_keyspace.node.exit_codes import NewerLog
+from django_keyspace.node.log import applier as applier_module
+from django_keyspace.node.log.applier import Applier
 from django_keyspace.node.raft import COMMANDS, NOOP, Entry
-from django_keyspace.node.replication import applier as applier_module
-from django_keyspace.node.replication.applier import Applier
-from django_keyspace.node.runtime_settings import RuntimeSettings
+from django_keyspace.node.settings.runtime_settings import RuntimeSettings
 from django_keyspace.node.state.entries import LoggedCalls, pack_calls
 from tests.node.replicas import Cluster, incr, put
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from django_keyspace.exceptions import NoSpace
-from django_keyspace.node.replication.disk_space import StoreSpace
+from django_keyspace.node.log.disk_space import StoreSpace
 from tests.node.replicas import OPTIONS, Cluster, Node, delete, incr, put
 
 Make = Callable[..., Cluster]

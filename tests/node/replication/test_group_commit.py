@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from django_keyspace.exceptions import NoConnection
-from django_keyspace.node.replication.group_commit import COME_BACK_MS, ENOUGH_BYTES, IN_FLIGHT_MS, GroupCommitDelay
-from django_keyspace.node.replication.proposals import Group, Proposals
-from django_keyspace.node.runtime_settings import RuntimeSettings
-from django_keyspace.node.write_queue import Proposal
+from django_keyspace.node.log.group_commit import COME_BACK_MS, ENOUGH_BYTES, IN_FLIGHT_MS, GroupCommitDelay
+from django_keyspace.node.log.proposals import Group, Proposals
+from django_keyspace.node.log.write_queue import Proposal
+from django_keyspace.node.settings.runtime_settings import RuntimeSettings
 from tests.node.replicas import Cluster, put
 
 

@@ -7,9 +7,9 @@ from collections.abc import Callable
 
 import pytest
 
-from django_keyspace.node.config import NodeConfig
 from django_keyspace.node.raft import ADD, Change
 from django_keyspace.node.replication import snapshots
+from django_keyspace.node.settings.config import NodeConfig
 from django_keyspace.node.state.snapshot_transfer import SnapshotSender
 from tests.node.replicas import ELECTION_MS, MS, OPTIONS, Cluster, Node, incr, put, with_settings
 

@@ -10,9 +10,9 @@ from unittest.mock import Mock
 import pytest
 
 from django_keyspace.exceptions import SessionExpired
+from django_keyspace.node.log.periodic_work import Upkeep
 from django_keyspace.node.raft import COMMANDS, AppendRequest
 from django_keyspace.node.raft.messages import code_of
-from django_keyspace.node.replication.periodic_work import Upkeep
 from django_keyspace.node.state.entries import logged_calls
 from django_keyspace.store.tables import deduplication
 from tests.node.replicas import Cluster, Node, entries_of, incr, once, payload_of, put, session_of

@@ -20,11 +20,11 @@ from django_keyspace.exceptions import (
     UnknownOutcome,
     ValueTooLarge,
 )
+from django_keyspace.node.log.proposals import PACKING, Group, Proposals
+from django_keyspace.node.log.write_queue import Proposal
 from django_keyspace.node.raft import COMMANDS
-from django_keyspace.node.replication.proposals import PACKING, Group, Proposals
-from django_keyspace.node.runtime_settings import RuntimeSettings
+from django_keyspace.node.settings.runtime_settings import RuntimeSettings
 from django_keyspace.node.state.entries import logged_calls
-from django_keyspace.node.write_queue import Proposal
 from django_keyspace.operations.collections import collection_call
 from tests.node.replicas import Cluster, Node, delete, entries_of, incr, once, put, session_of, val
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from django_keyspace.node.runtime_settings import Growing
+from django_keyspace.node.settings.runtime_settings import Growing
 from tests.node.replicas import OPTIONS, incr, put
 
 MIB = 2**20

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from django_keyspace.exceptions import DiskFailed, KeyspaceError, NoSpace, NotLeader, StorageError, TooStale
+from django_keyspace.node.log.disk_space import Room
 from django_keyspace.node.raft import (
     ADD,
     PROMOTE,
@@ -21,7 +22,6 @@ from django_keyspace.node.raft import (
     from_wire,
 )
 from django_keyspace.node.replication import snapshot_sending
-from django_keyspace.node.replication.disk_space import Room
 from django_keyspace.node.replication.snapshots import ACK, BEGIN, CHUNK
 from django_keyspace.node.state.snapshot_files import Snapshot
 from django_keyspace.node.state.snapshot_transfer import SnapshotSender

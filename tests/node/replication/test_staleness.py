@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from django_keyspace.node.replication.reading.staleness import NOTES_MAX, Freshness
+from django_keyspace.node.log.staleness import NOTES_MAX, Freshness
 
 
 class Clock:

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from django_keyspace.node.replication.stalls import LATE_TICKS, StallDetector
-from django_keyspace.node.runtime_settings import RuntimeSettings
+from django_keyspace.node.log.stalls import LATE_TICKS, StallDetector
+from django_keyspace.node.settings.runtime_settings import RuntimeSettings
 
 TICK_MS = 40
 

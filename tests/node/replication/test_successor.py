@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
+from django_keyspace.node.log import applier
 from django_keyspace.node.raft import ADD, Change, backlogs
 from django_keyspace.node.raft.messages import AppendRequest, HeartbeatResponse, code_of
 from django_keyspace.node.raft.state import State
-from django_keyspace.node.replication import applier
 from django_keyspace.node.server.monitoring.metrics import Metrics
 from django_keyspace.node.server.write_throttle import WriteThrottle
 from tests.node.replicas import ELECTION_MS, MS, TICK_MS, Cluster, Node, incr, put

@@ -12,8 +12,8 @@ from django_keyspace.client.remote import RemoteEngine
 from django_keyspace.exceptions import (
     KeyspaceError,
 )
-from django_keyspace.node.config import NodeConfig
 from django_keyspace.node.server.server import Server
+from django_keyspace.node.settings.config import NodeConfig
 from django_keyspace.operations import Limits
 from django_keyspace.protocol.addresses import parse_location
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 import http.client
 
-from django_keyspace.node.audit_log import UNKNOWN_CALLER
-from django_keyspace.node.config import NodeConfig
+from django_keyspace.node.security.audit_log import UNKNOWN_CALLER
 from django_keyspace.node.server.monitoring.http import HttpServer, Pages
+from django_keyspace.node.settings.config import NodeConfig
 from django_keyspace.testing import RunningNode
 
 

@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 
 from django_keyspace.exceptions import ChangeRefused, KeyspaceError, NotLeader, NotSupported, StorageError
-from django_keyspace.node.config import NodeConfig
 from django_keyspace.node.raft import ADD, Change, make_membership
 from django_keyspace.node.replication.administration import find_member, why_no_leader
 from django_keyspace.node.server.admin import Control
 from django_keyspace.node.server.monitoring.metrics import Metrics
+from django_keyspace.node.settings.config import NodeConfig
 from tests.node.replicas import Cluster, Node, incr
 
 

@@ -12,9 +12,9 @@ import pytest
 from django_keyspace.client.remote import RemoteEngine
 from django_keyspace.client.retries import attempt_s
 from django_keyspace.client.work_time import work_s
-from django_keyspace.node.commit_log import LocalLog
-from django_keyspace.node.config import NodeConfig
+from django_keyspace.node.log.commit_log import LocalLog
 from django_keyspace.node.server.server import SCAN_THREADS, Server
+from django_keyspace.node.settings.config import NodeConfig
 from django_keyspace.operations import MODELS_BASE, Limits, safe_read
 from django_keyspace.protocol.addresses import parse_location
 from django_keyspace.store import open_store

@@ -17,9 +17,9 @@ import pytest
 from django_keyspace.client.remote import RemoteEngine
 from django_keyspace.exceptions import AuthenticationFailed, KeyspaceError, NoConnection, ProtocolError
 from django_keyspace.node.cluster.peers import Credentials
-from django_keyspace.node.config import NodeConfig
 from django_keyspace.node.server.interfaces import SPARE_CONNECTIONS
 from django_keyspace.node.server.leader_forwarding import Forwarder
+from django_keyspace.node.settings.config import NodeConfig
 from django_keyspace.node.single_to_cluster import _waiting_room
 from django_keyspace.protocol.addresses import parse_location
 from django_keyspace.protocol.frames import HELLO_BYTES_MAX, ClientHello, NodeHello

@@ -10,8 +10,9 @@ from hypothesis import strategies as st
 
 from django_keyspace.exceptions import InvalidArgument, NotSupported
 from django_keyspace.node.exit_codes import NewerLog
+from django_keyspace.node.log import entry_builder
 from django_keyspace.node.raft import CHANGE, COMMANDS, NOOP, BrokenInvariant, Entry
-from django_keyspace.node.replication import entry_builder, entry_versions
+from django_keyspace.node.replication import entry_versions
 from django_keyspace.node.state import entries
 from django_keyspace.node.state.entries import ENTRY_VERSION, LoggedCalls, log_time_of, logged_calls, pack_calls
 from django_keyspace.operations.collections import collection_call

@@ -11,9 +11,8 @@ from typing import Any
 import pytest
 
 from django_keyspace.exceptions import ConfigurationError, StorageError
-from django_keyspace.node.commit_log import UNKNOWN_AGE_MS
-from django_keyspace.node.config import NodeConfig
-from django_keyspace.node.state.staleness_publisher import (
+from django_keyspace.node.log.commit_log import UNKNOWN_AGE_MS
+from django_keyspace.node.log.staleness_publisher import (
     UNREAD_INTERVAL_MS,
     FreshnessFile,
     StalenessPublisher,
@@ -21,6 +20,7 @@ from django_keyspace.node.state.staleness_publisher import (
     group_id,
     standalone_publisher,
 )
+from django_keyspace.node.settings.config import NodeConfig
 from django_keyspace.store.files.folder import boot_id, process_space
 from django_keyspace.store.files.staleness_record import (
     ENDED,

@@ -19,7 +19,7 @@ import pytest
 from django_keyspace.exceptions import ConfigurationError, DamagedSnapshot, DiskFailed, StorageError
 from django_keyspace.node.io.disk import HostDisk
 from django_keyspace.node.io.scheduler import LoopScheduler
-from django_keyspace.node.replication import served_member
+from django_keyspace.node.log import served_member
 from django_keyspace.node.state.entries import LoggedCalls
 from django_keyspace.node.state.snapshot_files import Snapshot, SnapshotStore
 from django_keyspace.node.state.state_machine import Machine

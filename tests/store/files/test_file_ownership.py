@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from django_keyspace.node.data_folder import DataFolder
+from django_keyspace.node.state.data_folder import DataFolder
 from django_keyspace.store import Store
 from django_keyspace.store.files import file_ownership, incidents
 from tests.store.helpers import got, put, small_options

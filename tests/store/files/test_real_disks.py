@@ -15,7 +15,7 @@ from random import Random
 import pytest
 
 from django_keyspace.node.io.standby import others_work_ms
-from django_keyspace.node.replication.stalls import WORK_MS_MIN
+from django_keyspace.node.log.stalls import WORK_MS_MIN
 from django_keyspace.store import Store
 from django_keyspace.store.files.folder import DATA_FILE, Folder
 from tests.store.files.helpers import make

@@ -8,7 +8,7 @@ import re
 from typing import Final
 
 from django_keyspace.exceptions import ConfigurationError
-from django_keyspace.node.etcd.options import EtcdOptions
+from django_keyspace.node.settings.etcd_options import EtcdOptions
 from django_keyspace.protocol.addresses import Endpoint
 from django_keyspace.protocol.name_lookup import connect_protocol
 

@@ -14,9 +14,9 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from django_keyspace import __version__
-from django_keyspace.node.config import NodeConfig
 from django_keyspace.node.server.monitoring.http import HttpServer, Pages, http_socket
 from django_keyspace.node.server.monitoring.metrics import gauges_text
+from django_keyspace.node.settings.config import NodeConfig
 
 STARTING: Final = "The node is starting."
 DRAIN_S: Final = 0.5

@@ -7,7 +7,7 @@ from heapq import heapify, heappop, heappush
 from typing import Any, NamedTuple, Protocol
 
 from django_keyspace.exceptions import KeyspaceError
-from django_keyspace.node.commit_log import Ready
+from django_keyspace.node.log.commit_log import Ready
 from django_keyspace.operations import Call, safe_read
 
 
@@ -27,7 +27,7 @@ class Readable(Protocol):
 
 
 class StoreView:
-    """A node's store at one log time: see :class:`~django_keyspace.node.commit_log.View`.
+    """A node's store at one log time: see :class:`~django_keyspace.node.log.commit_log.View`.
 
     Arguments:
         machine: the state machine.

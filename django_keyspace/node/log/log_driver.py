@@ -17,18 +17,18 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from django_keyspace.exceptions import KeyspaceError, NotLeader
-from django_keyspace.node.identity import name_of
 from django_keyspace.node.io.clock import LogClock
 from django_keyspace.node.leases.grantor import Grantor
-from django_keyspace.node.leases.waiting_writes import WaitingWrites
+from django_keyspace.node.log.applier import Applier
+from django_keyspace.node.log.entry_builder import EntryBuilder
+from django_keyspace.node.log.parts import NodeParts
+from django_keyspace.node.log.proposals import Group, Proposals
+from django_keyspace.node.log.script_barrier import Granted, Hold, ScriptBarrier
+from django_keyspace.node.log.waiting_writes import WaitingWrites
+from django_keyspace.node.log.write_queue import Done, Leases, Proposal, calls_of
 from django_keyspace.node.raft import Entry
-from django_keyspace.node.replication.applier import Applier
-from django_keyspace.node.replication.entry_builder import EntryBuilder
-from django_keyspace.node.replication.parts import NodeParts
-from django_keyspace.node.replication.proposals import Group, Proposals
-from django_keyspace.node.script_barrier import Granted, Hold, ScriptBarrier
 from django_keyspace.node.state.entries import ENTRY_VERSION_BASE
-from django_keyspace.node.write_queue import Done, Leases, Proposal, calls_of
+from django_keyspace.node.state.identity import name_of
 from django_keyspace.operations import Call
 from django_keyspace.operations.node_status import ClusterStatus
 from django_keyspace.operations.results import Members
@@ -50,7 +50,7 @@ class Readers(NamedTuple):
 
 
 class LogDriver(ABC):
-    """One node's part in a replicated log: see :class:`~django_keyspace.node.commit_log.ReplicatedLog`.
+    """One node's part in a replicated log: see :class:`~django_keyspace.node.log.commit_log.ReplicatedLog`.
 
     Arguments:
         node: this node's id among the members.

@@ -18,10 +18,10 @@ from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.node import raft as consensus
 from django_keyspace.node.io.clock import LogClock, NodeClock
 from django_keyspace.node.io.interfaces import Scheduler
-from django_keyspace.node.replication.reading.log_reads import LogReads
-from django_keyspace.node.replication.reading.pending_reads import Batch, Readable, StoreView
-from django_keyspace.node.replication.reading.staleness import Freshness
-from django_keyspace.node.runtime_settings import RuntimeSettings
+from django_keyspace.node.log.log_reads import LogReads
+from django_keyspace.node.log.pending_reads import Batch, Readable, StoreView
+from django_keyspace.node.log.staleness import Freshness
+from django_keyspace.node.settings.runtime_settings import RuntimeSettings
 from django_keyspace.operations import Call
 from django_keyspace.operations.provisional import (
     LOOKUPS,

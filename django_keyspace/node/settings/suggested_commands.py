@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from django_keyspace._platform.processes import shell_command
-from django_keyspace.node.config import NodeConfig, format_address
+from django_keyspace.node.settings.config import NodeConfig, format_address
 from django_keyspace.protocol.addresses import parse_listen
 from django_keyspace.protocol.security import is_loopback
 

@@ -22,9 +22,9 @@ from typing import Any, Final, NamedTuple, Protocol
 from django_keyspace import _platform
 from django_keyspace._platform.features import require_local_reads
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError, StorageError
-from django_keyspace.node.commit_log import UNKNOWN_AGE_MS
-from django_keyspace.node.config import NodeConfig
 from django_keyspace.node.io.interfaces import Handle, Scheduler
+from django_keyspace.node.log.commit_log import UNKNOWN_AGE_MS
+from django_keyspace.node.settings.config import NodeConfig
 from django_keyspace.protocol.addresses import SOCKET_FILE
 from django_keyspace.store import clock
 from django_keyspace.store.files.file_ownership import create_file

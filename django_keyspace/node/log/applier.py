@@ -10,7 +10,7 @@ from django_keyspace.node.io.clock import NodeClock
 from django_keyspace.node.io.disk import is_full_disk
 from django_keyspace.node.io.interfaces import Scheduler
 from django_keyspace.node.raft import Entry
-from django_keyspace.node.runtime_settings import RuntimeSettings
+from django_keyspace.node.settings.runtime_settings import RuntimeSettings
 from django_keyspace.node.state.entries import LoggedCalls, logged_calls
 from django_keyspace.operations import Call, may_take_long
 

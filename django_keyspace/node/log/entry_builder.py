@@ -23,18 +23,18 @@ from django_keyspace.exceptions import (
     UnknownOutcome,
 )
 from django_keyspace.node.io.clock import LogClock
-from django_keyspace.node.replication.group_commit import GroupCommitDelay
-from django_keyspace.node.replication.parts import NodeParts
-from django_keyspace.node.replication.proposals import PACKING, Group, Proposals
-from django_keyspace.node.script_barrier import ScriptBarrier
+from django_keyspace.node.log.group_commit import GroupCommitDelay
+from django_keyspace.node.log.parts import NodeParts
+from django_keyspace.node.log.proposals import PACKING, Group, Proposals
+from django_keyspace.node.log.script_barrier import ScriptBarrier
+from django_keyspace.node.log.write_queue import Proposal, bytes_of, calls_of
 from django_keyspace.node.state.entries import ENTRY_VERSION_BASE, pack_calls, version_needed
-from django_keyspace.node.write_queue import Proposal, bytes_of, calls_of
 from django_keyspace.operations import Call, expands, is_retry
 from django_keyspace.protocol.arriving import LONG_BYTES
 from django_keyspace.store.writes.capacity import culls
 
 if TYPE_CHECKING:
-    from django_keyspace.node.replication.log_driver import LogDriver, Readers
+    from django_keyspace.node.log.log_driver import LogDriver, Readers
 
 logger = logging.getLogger("django_keyspace.node")
 

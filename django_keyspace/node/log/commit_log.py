@@ -15,10 +15,10 @@ from typing import Any, Final, Protocol
 from django_keyspace.exceptions import KeyspaceError, LockTimeout, StorageError
 from django_keyspace.node.io.clock import HostClock
 from django_keyspace.node.leases.grantor import Grantor
-from django_keyspace.node.leases.waiting_writes import WaitingWrites
-from django_keyspace.node.runtime_settings import BYTES_MAX, CALLS_MAX
-from django_keyspace.node.script_barrier import Granted, Hold, ScriptBarrier
-from django_keyspace.node.write_queue import Done, Leases, Proposal, WriteQueue, bytes_of, calls_of
+from django_keyspace.node.log.script_barrier import Granted, Hold, ScriptBarrier
+from django_keyspace.node.log.waiting_writes import WaitingWrites
+from django_keyspace.node.log.write_queue import Done, Leases, Proposal, WriteQueue, bytes_of, calls_of
+from django_keyspace.node.settings.runtime_settings import BYTES_MAX, CALLS_MAX
 from django_keyspace.operations import BLOCKS, BY_KEY, OPERATIONS, Call, named_keys
 from django_keyspace.operations.collections import is_brief
 from django_keyspace.operations.provisional import Claim, TermReport

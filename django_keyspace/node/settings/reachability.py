@@ -7,7 +7,7 @@ import socket
 from typing import Final
 
 from django_keyspace._platform import steady_s
-from django_keyspace.node.config import NodeConfig, format_address, parse_listen
+from django_keyspace.node.settings.config import NodeConfig, format_address, parse_listen
 from django_keyspace.operations.results import Members
 from django_keyspace.protocol.name_lookup import look_up
 from django_keyspace.protocol.security import is_loopback

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from typing import Final
 
 from django_keyspace.node.io.interfaces import Handle, Scheduler
-from django_keyspace.node.replication.proposals import Proposals
+from django_keyspace.node.log.proposals import Proposals
 
 COME_BACK_MS: Final = 1
 """How long to wait for the next writes of callers that were answered together."""

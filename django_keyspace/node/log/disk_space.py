@@ -12,7 +12,7 @@ A snapshot copies the whole store, so only an interval that grows with the store
 On a nearly full disk, the node keeps only one snapshot, and the journal starts right after it. Space for the next
 snapshot stays reserved, because the journal cannot be compacted without one.
 
-A node whose log is in etcd has no journal: see :class:`StoreSpace`. For a full disk, see ``full_disk.py``.
+A node whose log is in etcd has no journal: see :class:`StoreSpace`. For a full disk, see ``replication/full_disk.py``.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ from collections.abc import Collection, Iterable, Iterator
 from typing import Final, NamedTuple
 
 from django_keyspace._utils.rate_limited_log import RateLimitedLog
-from django_keyspace.node.identity import name_of
-from django_keyspace.node.replication.parts import NodeParts, Parts
-from django_keyspace.node.runtime_settings import Growing
+from django_keyspace.node.log.parts import NodeParts, Parts
+from django_keyspace.node.settings.runtime_settings import Growing
+from django_keyspace.node.state.identity import name_of
 
 logger = logging.getLogger("django_keyspace.node")
 

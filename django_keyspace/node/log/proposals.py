@@ -11,8 +11,8 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
 from django_keyspace.exceptions import KeyspaceError, LeadershipLost
-from django_keyspace.node.runtime_settings import RuntimeSettings
-from django_keyspace.node.write_queue import Leases, Proposal, WriteQueue, bytes_of
+from django_keyspace.node.log.write_queue import Leases, Proposal, WriteQueue, bytes_of
+from django_keyspace.node.settings.runtime_settings import RuntimeSettings
 
 PACKING: Final = 0
 """The placeholder index of an entry that another thread is packing. No real entry has it."""

@@ -1,4 +1,4 @@
-"""The read path that Raft (``reads.py``) and etcd (``node/etcd/reads.py``) share.
+"""The read path that Raft (``replication/reads.py``) and etcd (``node/etcd/reads.py``) share.
 
 A read asks for a *view*: the store at one log time, by which records expire. Its *level* says how current the view must
 be. A safe read waits until the cluster has confirmed that it will see every acknowledged write, and a lease read does
@@ -12,11 +12,11 @@ from collections.abc import Callable
 from typing import Any, Final, Protocol
 
 from django_keyspace.exceptions import KeyspaceError, TooStale
-from django_keyspace.node.commit_log import UNKNOWN_AGE_MS, Ready, View
 from django_keyspace.node.io.clock import LogClock
 from django_keyspace.node.io.interfaces import Scheduler
-from django_keyspace.node.replication.reading.pending_reads import Batch, Readable, StoreView, WaitingReads
-from django_keyspace.node.runtime_settings import RuntimeSettings
+from django_keyspace.node.log.commit_log import UNKNOWN_AGE_MS, Ready, View
+from django_keyspace.node.log.pending_reads import Batch, Readable, StoreView, WaitingReads
+from django_keyspace.node.settings.runtime_settings import RuntimeSettings
 from django_keyspace.operations import Call
 from django_keyspace.operations.provisional import Claim, TermReport
 from django_keyspace.operations.results import Members
@@ -54,7 +54,7 @@ class ReadingDriver(Protocol):
 
 
 class LogReads(ABC):
-    """One node's reads: see :class:`~django_keyspace.node.commit_log.Reads`.
+    """One node's reads: see :class:`~django_keyspace.node.log.commit_log.Reads`.
 
     Arguments:
         machine, log_clock, scheduler, settings: parts of the node.

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
 from django_keyspace._utils.quoting import printable
-from django_keyspace.node.config import format_address
+from django_keyspace.node.settings.config import format_address
 from django_keyspace.operations import BLOCKS, Call, unwrap_once
 
 logger = logging.getLogger("django_keyspace.node.audit")

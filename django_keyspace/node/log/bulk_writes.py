@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Final
 from django_keyspace.operations import BLOCKS, Call, collections, named_keys, unwrap_once
 
 if TYPE_CHECKING:
-    from django_keyspace.node.write_queue import Proposal
+    from django_keyspace.node.log.write_queue import Proposal
 
 BULK_BYTES: Final = 256 * 1024
 """A write counts as bulk if its connection has this much pending, in one write or in a pipeline."""

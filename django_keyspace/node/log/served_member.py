@@ -9,14 +9,14 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from django_keyspace.exceptions import StorageError
-from django_keyspace.node.config import NodeConfig
-from django_keyspace.node.data_folder import DataFolder
 from django_keyspace.node.io.disk import is_full_disk
 from django_keyspace.node.io.scheduler import LoopScheduler
-from django_keyspace.node.replication.log_driver import LogDriver
+from django_keyspace.node.log.log_driver import LogDriver
+from django_keyspace.node.log.staleness_publisher import StalenessPublisher, StorePosition
+from django_keyspace.node.settings.config import NodeConfig
+from django_keyspace.node.state.data_folder import DataFolder
 from django_keyspace.node.state.snapshot_files import THREAD as SNAPSHOT_THREAD
 from django_keyspace.node.state.snapshot_files import SnapshotStore
-from django_keyspace.node.state.staleness_publisher import StalenessPublisher, StorePosition
 from django_keyspace.node.state.state_machine import Machine
 from django_keyspace.operations.node_status import ClusterStatus
 from django_keyspace.store.environment.environment import Environment

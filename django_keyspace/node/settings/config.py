@@ -10,10 +10,10 @@ from typing import Final
 
 from django_keyspace._utils.units import parse_size
 from django_keyspace.exceptions import ConfigurationError
-from django_keyspace.node.etcd.address import EtcdAddress
-from django_keyspace.node.etcd.options import EtcdOptions
 from django_keyspace.node.raft import Config, InvalidConfig
-from django_keyspace.node.runtime_settings import (
+from django_keyspace.node.settings.etcd_address import EtcdAddress
+from django_keyspace.node.settings.etcd_options import EtcdOptions
+from django_keyspace.node.settings.runtime_settings import (
     ELECTION_TIMEOUT_MS,
     STUCK_DISK_MS,
     TICKS_PER_ELECTION,

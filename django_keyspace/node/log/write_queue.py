@@ -11,10 +11,10 @@ from time import monotonic
 from typing import Any, NamedTuple
 
 from django_keyspace.exceptions import Overloaded
-from django_keyspace.node.bulk_writes import BulkWindow
 from django_keyspace.node.leases.grantor import Grantor
-from django_keyspace.node.leases.waiting_writes import Enter, WaitingWrites
-from django_keyspace.node.runtime_settings import BYTES_MAX, CALLS_MAX, GROUP_BYTES_MAX, GROUP_CALLS_MAX
+from django_keyspace.node.log.bulk_writes import BulkWindow
+from django_keyspace.node.log.waiting_writes import Enter, WaitingWrites
+from django_keyspace.node.settings.runtime_settings import BYTES_MAX, CALLS_MAX, GROUP_BYTES_MAX, GROUP_CALLS_MAX
 from django_keyspace.operations import Call
 
 Done = Callable[[list[Any]], None]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, Final, Protocol
 
 from django_keyspace.node.io.clock import LogClock, NodeClock
-from django_keyspace.node.replication.log_driver import LogDriver
+from django_keyspace.node.log.log_driver import LogDriver
 from django_keyspace.node.state.state_machine import Machine
 from django_keyspace.store.tables.leftovers import PAUSE_FACTOR
 

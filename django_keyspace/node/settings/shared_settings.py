@@ -11,8 +11,8 @@ import os
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from django_keyspace.node.cli import FLAGS
-from django_keyspace.node.config import NodeConfig
+from django_keyspace.node.settings.cli import FLAGS
+from django_keyspace.node.settings.config import NodeConfig
 
 SHARED: Final = {
     "max_bytes": "The leader's limit applies, so a failover can evict the cache or refuse writes.",

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from django_keyspace.node.io.clock import NodeClock
-from django_keyspace.node.runtime_settings import RuntimeSettings
+from django_keyspace.node.settings.runtime_settings import RuntimeSettings
 
 LATE_TICKS: Final = 2
 WORK_MS_MIN: Final = 1.0

@@ -19,7 +19,7 @@ from typing import Any, Final
 from django_keyspace._utils.quoting import shown
 from django_keyspace._utils.textfiles import read_text
 from django_keyspace.exceptions import ConfigurationError
-from django_keyspace.node.config import (
+from django_keyspace.node.settings.config import (
     CONNECTIONS_MAX_DEFAULT,
     DURABILITY_DEFAULT,
     LOG_FORMATS,
@@ -31,9 +31,9 @@ from django_keyspace.node.config import (
     parse_peer,
     parse_size,
 )
-from django_keyspace.node.etcd.address import parse_etcd_address
-from django_keyspace.node.etcd.options import EtcdOptions, read_password
-from django_keyspace.node.runtime_settings import ELECTION_TIMEOUT_MS
+from django_keyspace.node.settings.etcd_address import parse_etcd_address
+from django_keyspace.node.settings.etcd_options import EtcdOptions, read_password
+from django_keyspace.node.settings.runtime_settings import ELECTION_TIMEOUT_MS
 from django_keyspace.operations import DATABASES_DEFAULT, VALUE_BYTES_MAX_DEFAULT
 from django_keyspace.operations.durability import DURABILITIES
 from django_keyspace.protocol.shared_secret import check_private_key, find_secret, secret_file

@@ -4,7 +4,7 @@
 ``node.json``    the node's identity: see ``identity.py``
 ``node.lock``    locked (flock) by the process that serves the folder; holds its pid, node id, address and reservation
 ``node.sock``    the Unix socket of the running node
-``node.fresh``   the store's staleness, for local replicas: see ``node/state/staleness_publisher.py``
+``node.fresh``   the store's staleness, for local replicas: see ``node/log/staleness_publisher.py``
 ``store/``       a standalone node's store, unless the folder itself is a store (a site's, or a restored backup)
 ``store-N/``     the store of a node of a cluster: see ``node/state/generations.py``
 ``journal/``     its log                                 ``snapshots/``  its snapshots
@@ -22,8 +22,8 @@ from typing import Any, Final
 
 from django_keyspace._platform import LOCK_EXCLUSIVE, flock
 from django_keyspace.exceptions import ConfigurationError, ForeignStore, NoSpace, StorageError
-from django_keyspace.node.identity import IDENTITY_FILE, Identity, read_identity, write_identity
 from django_keyspace.node.io.disk import HostDisk
+from django_keyspace.node.state.identity import IDENTITY_FILE, Identity, read_identity, write_identity
 from django_keyspace.protocol.addresses import SOCKET_FILE
 from django_keyspace.store.files.file_ownership import create_file, make_folders
 from django_keyspace.store.files.folder import STATE_FILE, Folder

@@ -17,7 +17,7 @@ from django_keyspace.node.leases.changed_keys import changes_of
 from django_keyspace.operations import Call, named_keys, unwrap_once
 
 if TYPE_CHECKING:
-    from django_keyspace.node.write_queue import Proposal
+    from django_keyspace.node.log.write_queue import Proposal
 
 Enter = Callable[["Proposal"], None]
 """Lets a write continue on its way to the log."""

@@ -11,8 +11,8 @@ from typing import Final
 
 from django_keyspace._utils.textfiles import without_comments
 from django_keyspace.exceptions import ConfigurationError
-from django_keyspace.node.config import NodeConfig
-from django_keyspace.node.tls import ServerTls, content_of
+from django_keyspace.node.security.tls import ServerTls, content_of
+from django_keyspace.node.settings.config import NodeConfig
 from django_keyspace.protocol.certificates import validity_of
 from django_keyspace.protocol.shared_secret import check_private, find_secret, read_secret
 

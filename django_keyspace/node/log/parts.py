@@ -11,7 +11,7 @@ from django_keyspace.node.io.clock import NodeClock
 from django_keyspace.node.io.interfaces import Links, Scheduler
 from django_keyspace.node.journal import Journal
 from django_keyspace.node.journal.writer import Writer
-from django_keyspace.node.runtime_settings import RuntimeSettings
+from django_keyspace.node.settings.runtime_settings import RuntimeSettings
 from django_keyspace.node.state.snapshot_files import SnapshotStore
 from django_keyspace.node.state.state_machine import Machine
 

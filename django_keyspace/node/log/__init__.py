@@ -1,0 +1,1 @@
+"""What every kind of log shares: it queues writes, packs them into entries, applies those, and answers reads."""

@@ -1,1 +1,0 @@
-"""The read path of a replicated node: consistency levels and staleness."""

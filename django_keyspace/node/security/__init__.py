@@ -1,0 +1,1 @@
+"""A node's credentials, and its record of who did what."""

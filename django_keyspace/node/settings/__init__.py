@@ -1,0 +1,1 @@
+"""A node's configuration: its flags, their validation, and the limits of its runtime."""
