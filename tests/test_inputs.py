@@ -14,9 +14,9 @@ import pytest
 from django_keyspace._utils.quoting import printable, shown
 from django_keyspace._utils.textfiles import decode_text, plain_secret, read_text
 from django_keyspace.exceptions import ConfigurationError
-from django_keyspace.management.output.files import writing
 from django_keyspace.protocol.addresses import Endpoint, parse_address
 from django_keyspace.protocol.locations import parse_store_location
+from django_keyspace.tools.output.files import writing
 from tests.support import memory_folder
 
 # --- Text files

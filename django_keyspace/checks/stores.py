@@ -12,9 +12,9 @@ from django_keyspace._utils.units import parse_size
 from django_keyspace.backend.aliases import entry_config, keyspace_aliases, keyspace_cache
 from django_keyspace.backend.config.entries import native_options
 from django_keyspace.exceptions import KeyspaceError
-from django_keyspace.management.output.tables import counted
-from django_keyspace.management.signatures import UNKNOWN_KEY_REMEDY, count_signatures
 from django_keyspace.store.files.folder import Folder
+from django_keyspace.tools.output.tables import counted
+from django_keyspace.tools.records.signatures import UNKNOWN_KEY_REMEDY, count_signatures
 
 
 def check_stores(app_configs: object = None, **kwargs: object) -> list[CheckMessage]:

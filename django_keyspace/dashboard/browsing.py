@@ -17,9 +17,9 @@ from django.http import Http404
 from django.utils.crypto import constant_time_compare, salted_hmac
 
 from django_keyspace.dashboard.masking import visible_part
-from django_keyspace.management.keys import Keys
 from django_keyspace.operations import AFTER
 from django_keyspace.operations.range_scans import RangeScan
+from django_keyspace.tools.records.keys import Keys
 
 PAGE_KEYS: Final = 50
 _SALT: Final = "django_keyspace.dashboard"

@@ -9,7 +9,7 @@ import re
 from typing import Final
 
 from django_keyspace.backend.arguments.session_keys import session_prefixes
-from django_keyspace.management.output.tables import plain
+from django_keyspace.tools.output.tables import plain
 
 MASK: Final = "*" * 8
 _VISIBLE: Final = 4

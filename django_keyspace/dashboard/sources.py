@@ -23,16 +23,16 @@ from django_keyspace.dashboard.charts import Chart, fill, hit_ratio, polylines
 from django_keyspace.dashboard.masking import display
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.kv.persistence.key_labels import model_key_label
-from django_keyspace.management.cluster.diagnosis import lag_of
-from django_keyspace.management.cluster.health import Verdict, health_of_nodes, health_of_store
-from django_keyspace.management.cluster.node_client import ask_all
-from django_keyspace.management.cluster.node_reports import ask_reports
-from django_keyspace.management.cluster.risks import durability_risks, risks_of
-from django_keyspace.management.output.tables import duration, plain, size
-from django_keyspace.management.targets import Target, target_from
-from django_keyspace.management.top import hit_period, leader_of, measure_top, slow_calls
 from django_keyspace.store.stats import fill_history
 from django_keyspace.store.stats.slow_calls import KEY_BYTES_KEPT
+from django_keyspace.tools.cluster.diagnosis import lag_of
+from django_keyspace.tools.cluster.health import Verdict, health_of_nodes, health_of_store
+from django_keyspace.tools.cluster.node_client import ask_all
+from django_keyspace.tools.cluster.node_reports import ask_reports
+from django_keyspace.tools.cluster.risks import durability_risks, risks_of
+from django_keyspace.tools.output.tables import duration, plain, size
+from django_keyspace.tools.targets import Target, target_from
+from django_keyspace.tools.top import hit_period, leader_of, measure_top, slow_calls
 
 SURVEY_MS: Final = 500
 """How long the page counts calls."""

@@ -14,7 +14,7 @@ from reader import rendering, visitors
 from reader.catalogue import MODULES_TAG
 
 from demo.place import node_count, shown_location
-from django_keyspace.management.output.tables import size
+from django_keyspace.tools.output.tables import size
 
 KEYS_SHOWN_MAX = 100
 KEYS_READ_MAX = 5000

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from django.conf import settings
 
-from django_keyspace.management.cluster.local_cluster import LocalCluster, make_plan
+from django_keyspace.management.local_cluster import LocalCluster, make_plan
 
 NODES = 3
 START_TIMEOUT_S = 120.0

@@ -13,7 +13,7 @@ from django.core.cache import cache
 
 from demo.cluster import KILL, START
 from demo.place import node_count
-from django_keyspace.management.cluster.diagnosis import (
+from django_keyspace.tools.cluster.diagnosis import (
     Answer,
     Answers,
     lag_of,
@@ -21,8 +21,8 @@ from django_keyspace.management.cluster.diagnosis import (
     why_no_leader,
     without_start_advice,
 )
-from django_keyspace.management.cluster.node_client import ask_all, node_group_from
-from django_keyspace.management.output.tables import duration, size
+from django_keyspace.tools.cluster.node_client import ask_all, node_group_from
+from django_keyspace.tools.output.tables import duration, size
 
 ASK_TIMEOUT_MS = 1_000
 NOTHING = "–"

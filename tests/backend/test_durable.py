@@ -12,8 +12,8 @@ from django_keyspace.backend import DjangoRedisCache, DurableCache
 from django_keyspace.backend.aliases import alias_config, entry_config
 from django_keyspace.checks import check_aliases
 from django_keyspace.exceptions import NotSupported
-from django_keyspace.management.cluster.alias_locations import asks_for_commit
 from django_keyspace.testing import isolated_caches
+from django_keyspace.tools.cluster.alias_locations import asks_for_commit
 
 SHORT = {"BACKEND": "django_keyspace.backend.DurableCache"}
 LONG = {

@@ -26,10 +26,10 @@ from django_keyspace.client import copies
 from django_keyspace.client.leased_engine import LeasedEngine
 from django_keyspace.client.witnesses import Witnesses
 from django_keyspace.exceptions import ForeignStore, KeyspaceError
-from django_keyspace.management.targets import target_from
-from django_keyspace.management.top import measure_top
 from django_keyspace.store import forget_store, open_store
 from django_keyspace.testing import running_cluster, running_node
+from django_keyspace.tools.targets import target_from
+from django_keyspace.tools.top import measure_top
 from tests.backend.lines import Interrupted, at_line, interrupt
 from tests.node.etcd.servers import RealEtcd, needs_etcd
 from tests.support.copies import is_from_memory, make_popular, round_trips

@@ -22,11 +22,11 @@ from django.utils.safestring import mark_safe
 
 from django_keyspace.dashboard.charts import polylines
 from django_keyspace.dashboard.masking import mask
-from django_keyspace.management.top import Top
 from django_keyspace.operations import MODELS_BASE
 from django_keyspace.store.stats import fill_history
 from django_keyspace.store.stats.slow_calls import note_in_folder
 from django_keyspace.testing import running_node
+from django_keyspace.tools.top import Top
 from tests.management.conftest import KINDS, Place, alias_at, one_node, place_of, three_nodes
 
 __all__ = ["one_node", "three_nodes"]

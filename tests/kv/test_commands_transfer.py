@@ -23,7 +23,7 @@ from django_keyspace import kv
 from django_keyspace._platform import IS_WINDOWS
 from django_keyspace.exceptions import UnknownOutcome
 from django_keyspace.kv import registry
-from django_keyspace.management.transfer import model_loading
+from django_keyspace.tools.transfer import model_loading
 from tests.kv.changed_classes import erase
 from tests.kv.drift import drift
 from tests.kv.samples import Note, Person, Visit, people

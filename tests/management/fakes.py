@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from django_keyspace.exceptions import ChangeRefused, NoConnection, NotLeader, NotSupported
-from django_keyspace.management.cluster import node_client
-from django_keyspace.management.cluster.diagnosis import Answer, Answers
 from django_keyspace.protocol.addresses import Endpoint
+from django_keyspace.tools.cluster import node_client
+from django_keyspace.tools.cluster.diagnosis import Answer, Answers
 
 LOCATION = "keyspace://127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003"
 

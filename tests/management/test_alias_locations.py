@@ -19,15 +19,15 @@ from django.core.cache import caches as site_caches
 from django.core.management import call_command
 
 from django_keyspace.checks import check_aliases
-from django_keyspace.management.cluster.alias_locations import (
+from django_keyspace.node.process import free_ports, node_environment
+from django_keyspace.store import forget_store, open_store
+from django_keyspace.testing import running_cluster, running_node
+from django_keyspace.tools.cluster.alias_locations import (
     copy_lines,
     has_left_single_node,
     location_lines,
     site_configs,
 )
-from django_keyspace.node.process import free_ports, node_environment
-from django_keyspace.store import forget_store, open_store
-from django_keyspace.testing import running_cluster, running_node
 from tests.management.conftest import run
 from tests.support.waiting import await_condition
 

@@ -18,14 +18,14 @@ from django.core.cache import cache, caches
 from django_keyspace._platform import IS_WINDOWS, user_id
 from django_keyspace.client.remote import RemoteEngine
 from django_keyspace.exceptions import StorageError, UnknownOperation
-from django_keyspace.management.cluster import node_reports
-from django_keyspace.management.targets import target_from
-from django_keyspace.management.transfer import backup as backup_module
-from django_keyspace.management.transfer.backup import make_backup, source_of
 from django_keyspace.protocol.addresses import parse_location
 from django_keyspace.store import Store, forget_store, open_store
 from django_keyspace.testing import RunningNode, running_cluster, running_node
 from django_keyspace.testing.cluster import _free_ports, await_found
+from django_keyspace.tools.cluster import node_reports
+from django_keyspace.tools.targets import target_from
+from django_keyspace.tools.transfer import backup as backup_module
+from django_keyspace.tools.transfer.backup import make_backup, source_of
 from tests.management.conftest import CLUSTER, Place, alias_at, run
 from tests.management.samples import MODELS, contents, fill
 
@@ -385,7 +385,7 @@ def test_half_restored_store_does_not_open(backup: Path, tmp_path: Path) -> None
     """A restore that is killed leaves a folder that refuses to open, and that the next restore takes."""
     script = (
         "import os, signal, sys\n"
-        "from django_keyspace.management.transfer.restore import restore_folder\n"
+        "from django_keyspace.tools.transfer.restore import restore_folder\n"
         "restore_folder(sys.argv[1], sys.argv[2], lambda length: os.kill(os.getpid(), signal.SIGKILL))\n"
     )
     new = tmp_path / "new"

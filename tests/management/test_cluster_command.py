@@ -17,9 +17,9 @@ from django.core.management import call_command
 from django.core.management.base import CommandError, OutputWrapper
 
 from django_keyspace.exceptions import ConfigurationError
-from django_keyspace.management.cluster.local_cluster import LocalCluster, LocalNode, make_plan
 from django_keyspace.management.commands import keyspace_cluster
-from django_keyspace.management.output.live_table import LiveTable
+from django_keyspace.management.live_table import LiveTable
+from django_keyspace.management.local_cluster import LocalCluster, LocalNode, make_plan
 from tests.management.conftest import run
 from tests.management.fakes import FakeCluster, alone, answers_of, status
 
@@ -39,7 +39,7 @@ def test_a_new_plan(tmp_path: Path) -> None:
 
 
 def test_existing_data_keeps_its_plan(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("django_keyspace.management.cluster.local_cluster.LocalNode.start", lambda node: None)
+    monkeypatch.setattr("django_keyspace.management.local_cluster.LocalNode.start", lambda node: None)
     plan = make_plan(tmp_path, 3, 9000)
     LocalCluster(plan).start()
     for nodes, port in ((None, None), (3, None), (None, 9000), (None, 0)):

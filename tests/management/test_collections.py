@@ -12,8 +12,8 @@ import redis
 from django.core.cache import cache, caches
 from django_redis.cache import RedisCache
 
-from django_keyspace.management.transfer import collection_copy
-from django_keyspace.management.transfer.record_pages import Database
+from django_keyspace.tools.transfer import collection_copy
+from django_keyspace.tools.transfer.record_pages import Database
 from tests.backend.django_redis.conftest import redis_url  # noqa: F401
 from tests.management.conftest import Place, alias_at, run
 

@@ -11,8 +11,8 @@ import pytest
 
 from django_keyspace.client.remote import remote_engine
 from django_keyspace.exceptions import ConfigurationError
-from django_keyspace.management.cluster import comparison
 from django_keyspace.testing import RunningCluster, running_cluster
+from django_keyspace.tools.cluster import comparison
 from tests.cluster.upgrading import restart
 from tests.management.conftest import Place, Ran, run
 from tests.node.replicas import put

@@ -6,11 +6,11 @@ import pytest
 
 from django_keyspace.client.remote import remote_engine
 from django_keyspace.exceptions import MissingKey
-from django_keyspace.management.targets import target_from
-from django_keyspace.management.transfer.backup import source_of
 from django_keyspace.operations import Call
 from django_keyspace.operations.collections import collection_call
 from django_keyspace.testing import running_node
+from django_keyspace.tools.targets import target_from
+from django_keyspace.tools.transfer.backup import source_of
 
 pytestmark = pytest.mark.node
 

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from django_keyspace.exceptions import NoConnection
-from django_keyspace.management.transfer import record_pages
 from django_keyspace.store import forget_store, open_store
+from django_keyspace.tools.transfer import record_pages
 from tests.management.conftest import Place, place_of, run
 from tests.management.samples import MODELS, contents, fill
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from django_keyspace.management.cluster.diagnosis import lag_of, warnings_of, why_no_leader
+from django_keyspace.tools.cluster.diagnosis import lag_of, warnings_of, why_no_leader
 from tests.management.fakes import alone, answers_of, member, status
 
 

@@ -19,7 +19,7 @@ from django.core.management import call_command
 from django.core.management.base import CommandError
 
 from django_keyspace.backend import KeyspaceCache
-from django_keyspace.management.importers.sources import PAGE_KEYS, SOURCES
+from django_keyspace.tools.importers.sources import PAGE_KEYS, SOURCES
 
 from .servers import FakeKyoto, FakeMemcached, FakeRedis, FakeTokyo, serving
 

@@ -16,9 +16,9 @@ import pytest
 from django.core.cache import caches
 from django.test import override_settings
 
-from django_keyspace.management import targets
-from django_keyspace.management.output.tables import counted, csv_line, plain, table
 from django_keyspace.operations import MODELS_BASE
+from django_keyspace.tools import targets
+from django_keyspace.tools.output.tables import counted, csv_line, plain, table
 from tests.management.conftest import Place, alias_at, run
 from tests.management.samples import HOSTILE
 

@@ -15,8 +15,8 @@ import pytest
 
 from django_keyspace.exceptions import NoConnection
 from django_keyspace.kv.persistence.storage import Storage
-from django_keyspace.management.transfer.model_loading import Loader
 from django_keyspace.testing import running_cluster, running_node
+from django_keyspace.tools.transfer.model_loading import Loader
 from tests.kv.samples import Note, Person
 from tests.management.conftest import KINDS, Ran, alias_at, run
 

@@ -11,7 +11,7 @@ import pytest
 from django.core.cache import caches
 
 from django_keyspace.management.commands import keyspace_status
-from django_keyspace.management.evictable_records import EvictableRecords
+from django_keyspace.tools.records.evictable_records import EvictableRecords
 from tests.management.conftest import Place, Ran, alias_at, run
 from tests.support.doc_pages import read
 

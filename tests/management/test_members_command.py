@@ -14,8 +14,8 @@ from django.core.management import call_command
 from django.core.management.base import CommandError
 
 from django_keyspace.exceptions import ChangeRefused, DeadlineExceeded
-from django_keyspace.management.cluster import node_client
 from django_keyspace.management.commands import keyspace_members
+from django_keyspace.tools.cluster import node_client
 from tests.management.fakes import LOCATION, FakeCluster, address_of, alone, member, status
 from tests.support.certificates import Certificates
 

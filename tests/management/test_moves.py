@@ -14,10 +14,10 @@ from django.contrib.sessions.backends.cache import SessionStore
 from django.core.cache import cache, caches
 from django.db import IntegrityError
 
-from django_keyspace.management.transfer import object_copy
 from django_keyspace.store import clock
 from django_keyspace.testing import RunningNode, running_cluster, running_node
 from django_keyspace.testing.cluster import _free_ports, await_found
+from django_keyspace.tools.transfer import object_copy
 from tests.management.conftest import Place, alias_at, run
 from tests.management.moves import forget_models as forget_models
 from tests.management.moves import member_model, succeed, token

@@ -148,7 +148,7 @@ def test_a_load_that_would_replace_an_object_changes_nothing_unasked(
         run("keyspace_load_models", *words, *flags)
         return [patron.name for patron in patrons.all()]
 
-    monkeypatch.setattr("django_keyspace.management.transfer.model_loading.BLOCK_OBJECTS", 1)
+    monkeypatch.setattr("django_keyspace.tools.transfer.model_loading.BLOCK_OBJECTS", 1)
     patrons.using("old").bulk_create([patrons.model(number=1, name="ada"), patrons.model(number=2, name="grace")])
     run("keyspace_dump_models", "django_keyspace.Patron", "--alias", "old", "--output", "dump")
     patrons.create(number=3, name="unrelated")

@@ -11,9 +11,9 @@ import pytest
 from django.core.cache import caches
 
 from django_keyspace.exceptions import LockTimeout
-from django_keyspace.management.output.progress import Progress
-from django_keyspace.management.targets import target_from
 from django_keyspace.store.stores import clearing
+from django_keyspace.tools.output.progress import Progress
+from django_keyspace.tools.targets import target_from
 from tests.kv.samples import Note
 from tests.management.conftest import alias_at, run
 

@@ -13,7 +13,7 @@ import pytest
 from django.core.cache import cache
 
 from django_keyspace._platform import IS_WINDOWS
-from django_keyspace.management.cluster.development_node import used_databases
+from django_keyspace.management.development_node import used_databases
 from django_keyspace.node.process import node_environment
 from django_keyspace.operations import DATABASES_DEFAULT
 from tests.management.conftest import alias_at, run

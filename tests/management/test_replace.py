@@ -18,9 +18,9 @@ from django_keyspace import kv
 from django_keyspace.backend.locks import TOKEN_COUNTER
 from django_keyspace.client.embedded import EmbeddedEngine
 from django_keyspace.exceptions import NoConnection, NoSpace, UnreadableRecord
-from django_keyspace.management.transfer.record_pages import Database, fingerprint
 from django_keyspace.operations import MODELS_BASE, WRITES
 from django_keyspace.testing import running_node
+from django_keyspace.tools.transfer.record_pages import Database, fingerprint
 from tests.management.conftest import Place, alias_at, run
 from tests.management.moves import forget_models, member_model, succeed, token
 from tests.management.samples import fill

@@ -16,8 +16,8 @@ from django_keyspace.backend import KeyspaceCache
 from django_keyspace.checks.stores import check_stores
 from django_keyspace.exceptions import NoSpace, UnreadableRecord
 from django_keyspace.kyoto import KT_PICKLE, KyotoTycoon
-from django_keyspace.management import signatures
 from django_keyspace.testing import running_node
+from django_keyspace.tools.records import signatures
 from tests.management.conftest import Place, alias_at, run
 
 pytestmark = pytest.mark.node

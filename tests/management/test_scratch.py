@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from django.core.cache import cache
 
-from django_keyspace.management.transfer.scratch import scratch_folder
+from django_keyspace.tools.transfer.scratch import scratch_folder
 from tests.management.conftest import alias_at, run
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="tmpfs is Linux's")

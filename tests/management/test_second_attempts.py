@@ -19,14 +19,14 @@ from django.core.cache import cache, caches
 
 from django_keyspace._platform import IS_WINDOWS
 from django_keyspace.exceptions import ConfigurationError, NoConnection, NoSpace, StorageError
-from django_keyspace.management.output import progress
-from django_keyspace.management.transfer import backup_file, object_copy, record_copy, run_lock
-from django_keyspace.management.transfer.record_pages import Database
-from django_keyspace.management.transfer.restore import restore_folder, restore_member
 from django_keyspace.node.io.disk import HostDisk
 from django_keyspace.node.state.data_folder import DataFolder
 from django_keyspace.operations import MODELS_BASE
 from django_keyspace.store import forget_store, open_store
+from django_keyspace.tools.output import progress
+from django_keyspace.tools.transfer import backup_file, object_copy, record_copy, run_lock
+from django_keyspace.tools.transfer.record_pages import Database
+from django_keyspace.tools.transfer.restore import restore_folder, restore_member
 from tests.management.conftest import Place, alias_at, run
 from tests.management.moves import forget_models as forget_models
 from tests.management.moves import member_model, succeed
@@ -601,7 +601,7 @@ def test_a_restore_can_be_repeated_after_any_step(backup: str, flags: tuple[str,
 def test_a_killed_restore_of_a_member_holds_no_lock_and_is_no_store(backup: str) -> None:
     script = (
         "import os, signal, sys\n"
-        "from django_keyspace.management.transfer.restore import restore_member\n"
+        "from django_keyspace.tools.transfer.restore import restore_member\n"
         "restore_member(sys.argv[1], 'data', 'n1', '127.0.0.1:1', lambda size: os.kill(os.getpid(), signal.SIGKILL))\n"
     )
     package_root = Path(run_lock.__file__).parents[3]

@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 from django.core.cache import cache, caches
 
-from django_keyspace.management.transfer import restore
 from django_keyspace.store.records.tag_records import RESERVED_PREFIX
 from django_keyspace.testing import running_cluster, running_node
 from django_keyspace.testing.cluster import await_found
+from django_keyspace.tools.transfer import restore
 from tests.management.conftest import Place, alias_at, run
 from tests.management.moves import succeed
 

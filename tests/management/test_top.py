@@ -15,15 +15,15 @@ import pytest
 from django.core.cache import caches
 
 from django_keyspace.client.remote import RemoteEngine
-from django_keyspace.management import top
 from django_keyspace.management.commands.keyspace_top import lines_of
-from django_keyspace.management.targets import target_from
-from django_keyspace.management.top import measure_top
 from django_keyspace.node.server.monitoring.reports import count_keys
 from django_keyspace.operations import Limits
 from django_keyspace.protocol.addresses import parse_location
 from django_keyspace.store.stats import call_counts, slow_calls
 from django_keyspace.testing import RunningNode
+from django_keyspace.tools import top
+from django_keyspace.tools.targets import target_from
+from django_keyspace.tools.top import measure_top
 from tests.management.conftest import Place, alias_at, run
 from tests.management.samples import HOSTILE
 

@@ -25,10 +25,10 @@ from django_keyspace.exceptions import (
     UncleanStore,
     UnknownOutcome,
 )
-from django_keyspace.management.cluster.health import Health
 from django_keyspace.node.state.data_folder import STORE_FOLDER
 from django_keyspace.store.files.folder import CHECKPOINT_FILE, FAILED_SYNC_FILE, STATE_FILE
 from django_keyspace.testing import running_node
+from django_keyspace.tools.cluster.health import Health
 from tests.management.conftest import Ran, run
 from tests.node.simulated_disk import Disk, running_on_a_disk
 from tests.support.waiting import WAIT_S, await_condition, until

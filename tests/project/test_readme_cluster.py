@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from django_keyspace._platform import IS_WINDOWS
-from django_keyspace.management.output.live_table import HEADS
+from django_keyspace.management.live_table import HEADS
 from django_keyspace.node.process import free_ports
 from django_keyspace.protocol.addresses import PORT_DEFAULT
 from tests.project.site import Site

@@ -8,12 +8,12 @@ from typing import Any, Final
 
 from django_keyspace._platform.open_files import users_of
 from django_keyspace.management.base import KeyspaceCommand, Options
-from django_keyspace.management.cluster.node_reports import ask_reports
-from django_keyspace.management.output.tables import duration, plain, table
-from django_keyspace.management.targets import add_target_arguments, target_from
-from django_keyspace.management.top import window_of
 from django_keyspace.protocol.process_name import process_name
 from django_keyspace.store.files.folder import DATA_FILE
+from django_keyspace.tools.cluster.node_reports import ask_reports
+from django_keyspace.tools.output.tables import duration, plain, table
+from django_keyspace.tools.targets import add_target_arguments, target_from
+from django_keyspace.tools.top import window_of
 
 HEADS: Final = ("node", "address", "process", "site", "calls/s", "connected")
 FOLDER_HEADS: Final = ("process", "site", "running", "command")

@@ -6,8 +6,8 @@ import json
 from argparse import ArgumentParser
 
 from django_keyspace.management.base import KeyspaceCommand, Options
-from django_keyspace.management.keys import add_database_argument, keys_from
-from django_keyspace.management.targets import add_target_arguments
+from django_keyspace.tools.records.keys import add_database_argument, keys_from
+from django_keyspace.tools.targets import add_target_arguments
 
 
 class Command(KeyspaceCommand):

@@ -10,9 +10,9 @@ from typing import Any, Final
 from django.core.management.base import CommandError
 
 from django_keyspace.management.base import KeyspaceCommand, Options
-from django_keyspace.management.keys import Row, add_database_argument, keys_from
-from django_keyspace.management.output.tables import csv_line, size, table
-from django_keyspace.management.targets import add_target_arguments
+from django_keyspace.tools.output.tables import csv_line, size, table
+from django_keyspace.tools.records.keys import Row, add_database_argument, keys_from
+from django_keyspace.tools.targets import add_target_arguments
 
 HEADS: Final = ("key", "type", "size", "expires", "value")
 ROWS_DEFAULT: Final = 100

@@ -10,11 +10,11 @@ from dataclasses import asdict
 from django_keyspace._utils.permissions import require_permission
 from django_keyspace.backend.aliases import valid_configs
 from django_keyspace.management.base import KeyspaceCommand, Options
-from django_keyspace.management.output.tables import counted
 from django_keyspace.node.state.data_folder import STORE_FOLDER
 from django_keyspace.protocol.locations import find_folder
 from django_keyspace.store.files.node_folder import default_node_advice
 from django_keyspace.store.repair.salvage import Report, salvage
+from django_keyspace.tools.output.tables import counted
 
 
 class Command(KeyspaceCommand):

@@ -10,10 +10,10 @@ from django.core.management.base import CommandError
 
 from django_keyspace.kv.persistence.key_labels import model_key_label
 from django_keyspace.management.base import KeyspaceCommand, Options
-from django_keyspace.management.output.tables import plain, table
-from django_keyspace.management.targets import add_target_arguments, target_from
-from django_keyspace.management.top import slow_calls
 from django_keyspace.store.stats.slow_calls import SLOW_S
+from django_keyspace.tools.output.tables import plain, table
+from django_keyspace.tools.targets import add_target_arguments, target_from
+from django_keyspace.tools.top import slow_calls
 
 HEADS: Final = ("when (UTC)", "ms", "operation", "keys", "client", "node")
 

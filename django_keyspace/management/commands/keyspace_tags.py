@@ -10,10 +10,10 @@ from django_keyspace.backend.aliases import alias_config, keyspace_aliases
 from django_keyspace.backend.tagging.names import names_of
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.management.base import KeyspaceCommand, Options, listed
-from django_keyspace.management.keys import add_database_argument, invalidation_sentence, keys_from
-from django_keyspace.management.output.tables import plain
-from django_keyspace.management.output.value_display import INVALIDATED
-from django_keyspace.management.targets import UnusedStore, add_target_arguments
+from django_keyspace.tools.output.tables import plain
+from django_keyspace.tools.output.value_display import INVALIDATED
+from django_keyspace.tools.records.keys import add_database_argument, invalidation_sentence, keys_from
+from django_keyspace.tools.targets import UnusedStore, add_target_arguments
 
 
 class Command(KeyspaceCommand):

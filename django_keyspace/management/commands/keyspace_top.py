@@ -9,9 +9,9 @@ from django.core.management.base import CommandError
 
 from django_keyspace.kv.persistence.key_labels import model_key_label
 from django_keyspace.management.base import KeyspaceCommand, Options
-from django_keyspace.management.output.tables import plain, size, table
-from django_keyspace.management.targets import add_target_arguments, target_from
-from django_keyspace.management.top import Top, measure_top, window_of
+from django_keyspace.tools.output.tables import plain, size, table
+from django_keyspace.tools.targets import add_target_arguments, target_from
+from django_keyspace.tools.top import Top, measure_top, window_of
 
 HEADS: Final = ("db", "prefix", "keys", "bytes", "largest", "of key", "reads/s", "writes/s")
 MISS_HEADS: Final = ("db", "prefix", "keys", "reads/s", "misses/s", "hit ratio")

@@ -10,9 +10,9 @@ import pytest
 from django_keyspace.backend import DjangoRedisCache, KeyspaceCache
 from django_keyspace.exceptions import CannotSerialize
 from django_keyspace.kyoto import KT_MSGPACK, KyotoTycoon
-from django_keyspace.management.importers.values import as_msgpack
-from django_keyspace.management.output.value_display import show
 from django_keyspace.store.records.record import record_of
+from django_keyspace.tools.importers.values import as_msgpack
+from django_keyspace.tools.output.value_display import show
 
 SEATS = {(3, 14): "ada", "rows": [{(1, (2, "b")): [4], (): None}]}
 

@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 from django.core.management import CommandError, call_command
 
-from django_keyspace.management.cluster.diagnosis import why_no_leader
-from django_keyspace.management.cluster.health import Health, health_of_nodes
 from django_keyspace.node.process import RunningNode
 from django_keyspace.testing.cluster import RunningCluster, await_found, running_cluster
+from django_keyspace.tools.cluster.diagnosis import why_no_leader
+from django_keyspace.tools.cluster.health import Health, health_of_nodes
 from tests.management.fakes import answers_of, member, status
 from tests.node.etcd.fleet import Fleet
 from tests.node.etcd.servers import RealEtcd, needs_etcd

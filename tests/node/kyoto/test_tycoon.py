@@ -18,11 +18,11 @@ from django.test import override_settings
 
 from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.kyoto import KT_JSON, KT_NONE, KyotoTycoon
-from django_keyspace.management.importers.sources import open_source
 from django_keyspace.node.settings.cli import config_from
 from django_keyspace.node.settings.config import NodeConfig
 from django_keyspace.operations import PAGE_ROWS_MAX
 from django_keyspace.testing import RunningNode, running_node
+from django_keyspace.tools.importers.sources import open_source
 from tests.support.certificates import Certificates
 
 NEVER = 2**63 - 1

@@ -10,9 +10,9 @@ import pytest
 
 from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.kyoto import TokyoTyrant
-from django_keyspace.management.importers.sources import open_source
 from django_keyspace.node.settings.config import NodeConfig
 from django_keyspace.testing import RunningNode, running_node
+from django_keyspace.tools.importers.sources import open_source
 
 INT64_MAX = 2**63 - 1
 

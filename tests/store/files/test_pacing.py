@@ -14,11 +14,11 @@ from pathlib import Path
 import pytest
 
 from django_keyspace._platform import write_back_range
-from django_keyspace.management.transfer.backup import FolderSource, make_backup
 from django_keyspace.node.io.disk import HostDisk
 from django_keyspace.store import Store
 from django_keyspace.store.files import pacing
 from django_keyspace.store.repair import compaction
+from django_keyspace.tools.transfer.backup import FolderSource, make_backup
 from tests.store.files.helpers import make
 from tests.store.helpers import MIB, got, put
 

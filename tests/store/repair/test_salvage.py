@@ -16,7 +16,6 @@ from django.core.management import CommandError, call_command
 
 from django_keyspace.client.embedded import EmbeddedEngine
 from django_keyspace.exceptions import DamagedStore, UncleanStore
-from django_keyspace.management.transfer.record_pages import Database
 from django_keyspace.operations import MODELS_BASE
 from django_keyspace.store import Store
 from django_keyspace.store.files import folder
@@ -25,6 +24,7 @@ from django_keyspace.store.files.page_check import LmdbFile
 from django_keyspace.store.records.record import META_KEY, deadline_of, payload_of
 from django_keyspace.store.repair import salvage
 from django_keyspace.store.repair.damaged_file import DamagedFile
+from django_keyspace.tools.transfer.record_pages import Database
 from tests.store.files.helpers import SEQUENCE, make, next_id
 from tests.store.files.power_cuts import PAGE, SECTOR, Disk, records
 from tests.store.helpers import put, val

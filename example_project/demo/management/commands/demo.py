@@ -23,7 +23,7 @@ from demo.place import node_count, shown_location
 from demo.serving import HOST, PORT_MAX, NoFreePort, open_server, serving
 from demo.walk import Timing, Walk
 from django_keyspace.exceptions import KeyspaceError
-from django_keyspace.management.cluster.local_cluster import LocalCluster
+from django_keyspace.management.local_cluster import LocalCluster
 
 PORT_DEFAULT = 8000
 READY = "Serving at "

@@ -1,1 +1,0 @@
-"""Contacts, diagnoses and launches the nodes of a cluster."""

@@ -1,0 +1,1 @@
+"""What operators do with stores and nodes. The commands, the system checks and the dashboard call it."""

@@ -1,0 +1,1 @@
+"""Contacts and diagnoses the nodes of a cluster."""
