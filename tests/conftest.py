@@ -28,8 +28,20 @@ from django_keyspace.store.stores import registry
 from tests.support import cleanup, left_out, memory_folder, quick
 
 PROMISED_ON_WINDOWS = {
-    ".": ("contract", "dashboard", "kv", "management", "platforms", "project", "test_docs.py", "test_isolation.py"),
-    "management": ("test_backup.py", "test_copy.py", "test_keys.py", "test_replace.py"),
+    ".": (
+        "contract",
+        "dashboard",
+        "kv",
+        "management",
+        "platforms",
+        "project",
+        "tools",
+        "test_docs.py",
+        "test_isolation.py",
+    ),
+    "management": ("test_keys.py",),
+    "tools": ("transfer",),
+    "tools/transfer": ("test_backup.py", "test_copy.py", "test_replace.py"),
 }
 """By folder, what pytest collects on Windows. Most other tests need forks, signals, Unix sockets or clusters."""
 

@@ -40,7 +40,7 @@ def outdated(original: Any) -> Any:
         ("forget-missed-ticks", {"make": unchanged}, "passes with the mutation"),
         ("forget-missed-ticks", {"make": outdated}, "only crashes: TypeError"),
         ("let-older-copies-in", {"make": outdated}, "only crashes: TypeError"),
-        ("forget-missed-ticks", {"check": NamedTest("test_flags.py", "test_that_was_renamed")}, "did not run"),
+        ("forget-missed-ticks", {"check": NamedTest("settings/test_flags.py", "test_that_was_renamed")}, "did not run"),
         ("forget-missed-ticks", {"make": unchanged, "check": Search("calm")}, "none of 2 seeds"),
         ("forget-missed-ticks", {"make": outdated, "check": Search("calm")}, "only crashes"),
     ],

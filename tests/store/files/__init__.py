@@ -1,1 +1,1 @@
-"""Tests of a store's files: ownership, failures, checkpoints and recovery."""
+"""Tests of a store's files: ownership, syncs and failures."""

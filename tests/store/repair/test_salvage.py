@@ -25,8 +25,8 @@ from django_keyspace.store.records.record import META_KEY, deadline_of, payload_
 from django_keyspace.store.repair import salvage
 from django_keyspace.store.repair.damaged_file import DamagedFile
 from django_keyspace.tools.transfer.record_pages import Database
+from tests.store.environment.power_cuts import PAGE, SECTOR, Disk, records
 from tests.store.files.helpers import SEQUENCE, make, next_id
-from tests.store.files.power_cuts import PAGE, SECTOR, Disk, records
 from tests.store.helpers import put, val
 
 KEPT = {b"k%04d" % number: b"%d " % number * (2000 if number % 200 == 7 else 20) for number in range(1000)}

@@ -1,1 +1,1 @@
-"""Tests of writes: their costs, the room for them, and their retries."""
+"""Tests of writes: their costs, and the room for them."""

@@ -23,8 +23,8 @@ from django_keyspace.store.stores.read_only import ReadOnlyStore
 from django_keyspace.store.tables.write_transaction import WriteContext
 from django_keyspace.store.writes.apply import apply
 from tests.store import strategies
+from tests.store.environment.power_cuts import records
 from tests.store.files.helpers import cut_power, make
-from tests.store.files.power_cuts import records
 from tests.store.helpers import MIB, counted, got, put, small_options, val
 from tests.support.waiting import await_condition
 

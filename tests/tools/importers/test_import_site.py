@@ -14,7 +14,7 @@ from django.core.cache import cache, caches
 
 from django_keyspace.backend import KeyspaceCache
 from tests.management.conftest import alias_at, run
-from tests.management.real_servers import servers
+from tests.tools.importers.real_servers import servers
 
 __all__ = ["servers"]
 VALUES = {"text": "h\xe4llo", "digits": "12", "number": 7, "off": False, "list": [1, "a" * 200]}

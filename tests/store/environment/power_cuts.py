@@ -1,4 +1,4 @@
-"""Simulated power cuts under real processes: ``python -m tests.store.files.power_cuts [--cuts N] [--seed N]``.
+"""Simulated power cuts under real processes: ``python -m tests.store.environment.power_cuts [--cuts N] [--seed N]``.
 
 Three processes write to one store. Each stops after every commit and around every sync, until the simulator lets it continue,
 leaves it frozen or kills it. At each stop the simulator notes which sectors have changed. A cut is a copy of the folder in which

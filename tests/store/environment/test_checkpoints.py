@@ -21,8 +21,8 @@ from django_keyspace.store.environment import checkpoints
 from django_keyspace.store.files import checkpoint_file, folder
 from django_keyspace.store.files.checkpoint_file import Checkpoint, read_checkpoint, save_checkpoint
 from django_keyspace.store.files.folder import CHECKPOINT_FILE, DATA_FILE, STATE_FILE
+from tests.store.environment.power_cuts import records
 from tests.store.files.helpers import cut_power, make, next_id
-from tests.store.files.power_cuts import records
 from tests.store.helpers import MIB, got, put, val
 
 on_linux = pytest.mark.skipif(sys.platform != "linux", reason="the simulation reads /proc")
@@ -39,7 +39,7 @@ def store(tmp_path: Path) -> Iterator[Store]:
 
 
 def simulate(*flags: str) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-m", "tests.store.files.power_cuts", *flags]
+    command = [sys.executable, "-m", "tests.store.environment.power_cuts", *flags]
     return subprocess.run(command, capture_output=True, text=True, check=False, cwd=Path(__file__).parents[3])
 
 

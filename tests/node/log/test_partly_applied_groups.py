@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.node.replication.test_applier import Bench, entry
+from tests.node.log.test_applier import Bench, entry
 
 
 def test_entries_that_a_transaction_had_no_room_for_keep_their_order() -> None:

@@ -19,7 +19,7 @@ import pytest
 from django.core.cache import cache, caches
 
 from tests.management.conftest import run
-from tests.management.real_servers import servers as servers
+from tests.tools.importers.real_servers import servers as servers
 
 pytestmark = pytest.mark.slow
 

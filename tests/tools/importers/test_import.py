@@ -20,8 +20,7 @@ from django.core.management.base import CommandError
 
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.tools.importers.sources import PAGE_KEYS, SOURCES
-
-from .servers import FakeKyoto, FakeMemcached, FakeRedis, FakeTokyo, serving
+from tests.tools.importers.servers import FakeKyoto, FakeMemcached, FakeRedis, FakeTokyo, serving
 
 REDIS_RECORDS = {b"k:%02d" % number: (b"value %d" % number, -1) for number in range(20)} | {
     b"count": (b"-42", -1),
@@ -329,5 +328,5 @@ def test_bad_input(cache, source: str, options: dict, words: str) -> None:
 
 
 def test_every_source_is_documented() -> None:
-    page = (Path(__file__).parents[2] / "docs" / "howto" / "switch.md").read_text()
+    page = (Path(__file__).parents[3] / "docs" / "howto" / "switch.md").read_text()
     assert [scheme for scheme in SOURCES if f"`{scheme}://`" not in page] == []

@@ -14,7 +14,7 @@ from django.core.cache import caches
 from django.core.management import call_command
 from django.test import override_settings
 
-from tests.management.real_servers import servers as servers
+from tests.tools.importers.real_servers import servers as servers
 
 VALUES: dict[str, Any] = {
     "off": False,

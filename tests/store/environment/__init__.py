@@ -1,0 +1,1 @@
+"""Tests of checkpoints, and of recovery from a power cut."""

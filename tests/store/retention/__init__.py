@@ -1,1 +1,0 @@
-"""Tests of expiry, clearing and eviction."""

@@ -1,0 +1,1 @@
+"""Tests of the kinds of store, and of their upkeep."""

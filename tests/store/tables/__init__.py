@@ -1,0 +1,1 @@
+"""Tests of what a transaction keeps consistent: expiries, pieces, leftovers and retries."""

@@ -1,0 +1,1 @@
+"""Tests of the operators' tools, mostly through their commands."""

@@ -1,0 +1,1 @@
+"""Tests of the tools that list and change records."""
