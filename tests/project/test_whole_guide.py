@@ -1,0 +1,164 @@
+"""The shop of docs/start/guide.md does what the page says, from its first page to three nodes."""
+
+from __future__ import annotations
+
+import re
+import socket
+import sqlite3
+import sys
+import urllib.error
+import urllib.request
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from tests.project.reader import PAGE, SECTIONS, Reader
+from tests.support.doc_pages import blocks
+from tests.support.waiting import await_condition
+
+
+class Visitor:
+    """A browser with cookies of its own."""
+
+    def __init__(self, port: int) -> None:
+        self.port = port
+        self.opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPCookieProcessor())
+
+    def open(self, path: str, form: bytes | None = None) -> str:
+        await_condition(self.finds_the_site, 120)
+        try:
+            response = self.opener.open(f"http://127.0.0.1:{self.port}{path}", form, timeout=120)
+        except urllib.error.HTTPError as error:
+            response = error
+        with response:
+            assert response.status in (200, 409), path
+            return response.read().decode()
+
+    def finds_the_site(self) -> bool:
+        with socket.socket() as probe:
+            return probe.connect_ex(("127.0.0.1", self.port)) == 0
+
+    def press_button(self, path: str) -> str:
+        ((action, token),) = re.findall(r'action="(.+?)".*value="(\w+)"', self.open(path))
+        return self.open(action, f"csrfmiddlewaretoken={token}".encode())
+
+    def buy(self) -> str:
+        self.press_button("/products/1/")
+        return self.press_button("/cart/")
+
+
+@pytest.fixture
+def reader(tmp_path: Path) -> Iterator[Reader]:
+    with closing(Reader(tmp_path)) as reader:
+        yield reader
+
+
+def evaluate(reader: Reader, expression: str, manage: str = "shop-manage") -> str:
+    return reader.type(f'{manage} shell -v0 -c "print({expression})"').strip()
+
+
+def await_receipts(reader: Reader, receipts: list[str], manage: str = "shop-manage") -> None:
+    expression = "[order.receipt for order in Order.objects.order_by('pk')]"
+    await_condition(lambda: evaluate(reader, expression, manage) == str(receipts), 120)
+
+
+def develop(reader: Reader) -> None:
+    ada = Visitor(reader.site_port)
+
+    def reload_site() -> None:
+        reader.stop("python")
+        reader.type("python manage.py runserver")
+
+    reader.follow("Set up")
+    reader.follow("A cached page")
+    assert "Tea</a>: $5" in ada.open("/")
+    # A write that bypasses Django shows that the page comes from the cache.
+    with closing(sqlite3.connect(reader.project / "db.sqlite3")) as database:
+        database.executescript("UPDATE shop_product SET price = 9")
+    assert "Tea</a>: $5" in ada.open("/")
+    for price in (6, 5):
+        evaluate(reader, f"Product.objects.update(price={price})", "python manage.py")
+        assert f"Tea</a>: ${price}" in ada.open("/")
+
+    for heading in ("A counter", "Sessions", "Objects that change together", "A job"):
+        reader.follow(heading)
+    reload_site()
+    assert "viewed 1 times" in ada.open("/products/1/")
+    assert "viewed 2 times" in ada.open("/products/1/")
+    assert "Items in your cart: 1" in ada.press_button("/products/1/")
+    reader.type("python manage.py keyspace_clear --alias default")
+    assert ada.press_button("/cart/") == "Your order has the number 1."
+
+    with ThreadPoolExecutor(5) as pool:
+        answers = list(pool.map(Visitor.buy, [Visitor(reader.site_port) for _ in range(5)]))
+    assert answers.count("Sold out.") == 3
+    await_receipts(reader, ["Received $5. Thank you!"] * 3, "python manage.py")
+    reader.stop("celery")
+    reader.stop("python")
+
+    assert "Ran 2 tests" in reader.follow("Tests")
+    assert evaluate(reader, "Order.objects.count(), Stock.objects.get().left", "python manage.py") == "3 0"
+
+
+def run_nightly_backup(reader: Reader) -> str:
+    (command,) = re.findall(r"^0 3 \* \* \* shop (.*)", PAGE, re.MULTILINE)
+    return reader.type(command.replace(r"\%", "%"))
+
+
+def restore(reader: Reader) -> None:
+    """Return to the backup that was taken after the first order."""
+    *_, commands = blocks(SECTIONS["Back up"])
+    reader.carry_out(commands.text)
+    assert evaluate(reader, "Order.objects.count(), Stock.objects.get().left") == "1 99"
+
+
+def operate(reader: Reader) -> None:
+    ada, bob = Visitor(reader.site_port), Visitor(reader.site_port)
+    receipt = "Received $4. Thank you!"
+    # These checks are about this machine, and about the console as the mailer of Django 6.1's template.
+    reader.carry_out("# mysite/settings.py\nSILENCED_SYSTEM_CHECKS = ['keyspace.W011', 'keyspace.W024', 'mail.E001']")
+    assert "(keyspace." not in reader.follow("Deploy")
+    assert ada.buy() == "Your order has the number 1."
+    await_receipts(reader, [receipt])
+    assert {path.name for path in (reader.root / "var/lib/shop").iterdir()} == {"cache", "records", "db.sqlite3"}
+
+    reader.follow("Back up")
+    assert run_nightly_backup(reader) == ""
+    assert "Your order" in ada.buy()
+    restore(reader)
+
+    # A cart and a job wait in the folder while the data moves.
+    reader.stop("shop-worker")
+    assert "Your order" in ada.buy()
+    bob.press_button("/products/1/")
+    assert evaluate(reader, "Order.objects.filter(receipt='').count()") == "1"
+    reader.follow("Move to three nodes")
+    (reader.root / "var/lib/shop/records").rename(reader.root / "former-records")
+    await_receipts(reader, [receipt] * 2)
+    run_nightly_backup(reader)
+
+    status = reader.type("shop-manage keyspace_status --alias records")
+    reader.kill(re.findall(r"^\s*(n\d) .* leader ", status, re.MULTILINE)[0])
+    assert "Your order" in bob.press_button("/cart/")
+    await_receipts(reader, [receipt] * 3)
+    assert evaluate(reader, "Stock.objects.get().left") == "97"
+    assert "Ran 2 tests" in reader.type("shop-manage test")
+    restore(reader)  # the folder's backup, into the two remaining nodes
+
+
+@pytest.mark.slow
+@pytest.mark.node
+@pytest.mark.timeout(600)
+@pytest.mark.skipif(sys.platform == "win32", reason="the guide deploys to Linux")
+def test_the_guide_from_start_to_end(reader: Reader) -> None:
+    develop(reader)
+    operate(reader)
+    assert reader.unread == ["Where to go next"]
+    assert not list(blocks(SECTIONS["Where to go next"]))
+
+
+def test_the_guide_sets_no_option() -> None:
+    assert not re.search("OPTIONS|TIMEOUT|KEYSPACE =", PAGE)
