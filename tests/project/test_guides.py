@@ -89,23 +89,23 @@ print(Client(headers={{"host": "localhost", "cookie": "sessionid={key}"}}).get("
 """
 
 
-def recipe(page: str, alias: str) -> str:
-    return next(block.text for block in blocks(read(page)) if block.text.startswith(f'CACHES["{alias}"]'))
+def recipe(page: str, setting: str) -> str:
+    return next(block.text for block in blocks(read(page)) if block.text.startswith(setting))
 
 
 def test_copied_sessions_keep_visitors_logged_in(tmp_path: Path) -> None:
     site = Site(tmp_path, has_model=False)
     visit = VISIT.format(key=site.shell(LOG_IN))
-    site.configure(recipe("docs/start/sessions.md", "sessions"))
+    site.configure(recipe("docs/start/sessions.md", "SESSION_ENGINE"))
     (loop,) = examples("docs/start/sessions.md")
-    hours_left = "print([round(caches['sessions'].ttl(key) / 3600) for key in caches['sessions'].list_keys()])"
+    hours_left = "print([round(caches['records'].ttl(key) / 3600) for key in caches['records'].list_keys()])"
     assert site.shell(visit + loop + visit + hours_left).split() == ["302", "200", "[1]"]
 
 
 def test_a_site_of_the_recipes_needs_no_options(tmp_path: Path) -> None:
-    recipes = [recipe("docs/start/sessions.md", "sessions"), recipe("docs/howto/celery.md", "jobs")]
+    recipes = [recipe("docs/start/sessions.md", "SESSION_ENGINE"), recipe("docs/howto/celery.md", "CELERY_BROKER_TRANSPORT =")]
     site = Site(tmp_path, has_model=True, settings="\n".join(recipes))
-    site.configure("assert [len(entry) for entry in CACHES.values()] == [2] * 4")
+    site.configure("assert [len(entry) for entry in CACHES.values()] == [2, 2]")
     site.configure("SILENCED_SYSTEM_CHECKS = ['keyspace.W011', 'keyspace.W024']  # about this machine")
     site.seed()
     site.configure("SILENCED_SYSTEM_CHECKS += ['keyspace.I003']  # the recipes' folders are for development")

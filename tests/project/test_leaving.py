@@ -23,7 +23,7 @@ IMPORTS = """
 from decimal import Decimal
 from django.core.cache import caches
 from django.test import Client
-cache, browser = caches["sessions"], Client(SERVER_NAME="localhost")
+cache, browser = caches["records"], Client(SERVER_NAME="localhost")
 values = {"count": 41, "none": None, "größe": b"\\xff", "cart": {"tea": Decimal("1.50")}, "page": "x" * 50_000}
 """
 FILL = """
@@ -53,7 +53,7 @@ def test_sessions_and_values_move_to_redis(tmp_path):
     with Workspace(tmp_path) as workspace:
         site.configure(NEW_ALIAS.replace("6379", str(redis_server(workspace, "redis").port)))
         assert site.shell(SCRIPT).splitlines() == ["Not copied: members", "Copied: 7"]
-        assert site.shell(SCRIPT.replace('"sessions"', '"default"')) == "Copied: 0"
+        assert site.shell(SCRIPT.replace('"records"', '"default"')) == "Copied: 0"
         site.configure(WITHOUT_PACKAGE + "CACHES = dict.fromkeys(CACHES, CACHES['new'])")
         site.configure("SESSION_ENGINE = 'django.contrib.sessions.backends.cache'")
         site.shell(IMPORTS + READ.format(cookie=cookie))
