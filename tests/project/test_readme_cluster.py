@@ -31,8 +31,7 @@ def with_default_ports(line: str) -> str:
 @pytest.mark.node
 @pytest.mark.skipif(IS_WINDOWS, reason="clusters do not run on Windows")
 def test_the_printed_settings(tmp_path: Path) -> None:
-    # The README adds this alias only after its section on nodes.
-    site = Site(tmp_path, has_model=False, settings="del CACHES['records']; INSTALLED_APPS.remove('shop')")
+    site = Site(tmp_path, has_model=False, settings="INSTALLED_APPS.remove('shop')")
     command = [sys.executable, "-u", "manage.py", "keyspace_cluster", "--port=0"]
     printed = []
     with subprocess.Popen(command, cwd=site.root, env=site.environment, stdout=subprocess.PIPE, text=True) as process:
