@@ -103,7 +103,10 @@ def test_copied_sessions_keep_visitors_logged_in(tmp_path: Path) -> None:
 
 
 def test_a_site_of_the_recipes_needs_no_options(tmp_path: Path) -> None:
-    recipes = [recipe("docs/start/sessions.md", "SESSION_ENGINE"), recipe("docs/howto/celery.md", "CELERY_BROKER_TRANSPORT =")]
+    recipes = [
+        recipe("docs/start/sessions.md", "SESSION_ENGINE"),
+        recipe("docs/howto/celery.md", "CELERY_BROKER_TRANSPORT ="),
+    ]
     site = Site(tmp_path, has_model=True, settings="\n".join(recipes))
     site.configure("assert [len(entry) for entry in CACHES.values()] == [2, 2]")
     site.configure("SILENCED_SYSTEM_CHECKS = ['keyspace.W011', 'keyspace.W024']  # about this machine")
