@@ -42,6 +42,7 @@ def templates() -> list[str]:
     paths = [
         *(PACKAGE / "node").rglob("*.py"),
         *(PACKAGE / "management").rglob("*.py"),
+        *(PACKAGE / "tools").rglob("*.py"),
         PACKAGE / "protocol" / "frames.py",
         PACKAGE / "protocol" / "link.py",
     ]

@@ -123,7 +123,8 @@ def test_the_manual_leads_through_every_kind_of_loss(site: Site, monkeypatch: py
     del site.prices["price:tea"]
     site.check()
 
-    description = json.loads(site.follow(BACKUPS, "Bring back deleted records"))
+    (lookup,) = re.findall("`(keyspace_restore FILE .*?)`", section(BACKUPS, "One record"))
+    description = json.loads(succeed(*shlex.split(lookup.replace("FILE", str(site.root / "records.keyspace")))))
     assert description["aliases"] == {"default": 0, "records": RECORDS_DATABASE, "sessions": 2}
 
     bring_back_one_record_and_one_object(site)
