@@ -149,7 +149,7 @@ class LocalCopy:
         Arguments:
             min_index: the lowest applied index that the caller accepts.
             max_staleness_ms: the maximum age of the data; None for no limit.
-            name: an operation of ``store.read_only.READABLE_HERE``.
+            name: an operation of ``store.stores.read_only.READABLE_HERE``.
             arguments: its arguments.
         Returns:
             Like the operation ``at``: the result, the log index, the data's age in milliseconds, and the node's name.

@@ -248,7 +248,7 @@ class Environment:
         self.outgrown_bytes = 2**63 if options.replicated else 2 * options.max_bytes + GROWTH_LEAST
 
     def _open(self, is_new: bool) -> lmdb.Environment:
-        """Open LMDB's environment, and note the descriptors that it uses: see ``closed_descriptors.py``."""
+        """Open LMDB's environment, and note the descriptors that it uses: see ``files/closed_descriptors.py``."""
         occupy_standard_files()
         self._prepare_readers_file()
         if is_new:
@@ -289,7 +289,7 @@ class Environment:
 
     @contextlib.contextmanager
     def guard_writes(self) -> Iterator[None]:
-        """Surround write transactions that do not come from ``WriterLock.begin``: see ``writer_semaphore.py``."""
+        """Surround write transactions that do not come from ``WriterLock.begin``: see ``concurrency/writer_semaphore.py``."""
         try:
             if self.semaphore is not None:
                 self.semaphore.acquire()

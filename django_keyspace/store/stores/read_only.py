@@ -102,7 +102,7 @@ class ReadOnlyStore(BaseStore):
         return index, log_ms
 
     def _share_uses(self, now_ms: int) -> None:
-        """Report this process's reads to the node: see ``access_frequency.py``."""
+        """Report this process's reads to the node: see ``environment/access_frequency.py``."""
         self._next_refresh_ms = now_ms + REFRESH_INTERVAL_MS
         if self._environment is not None:
             self._environment.usage.refresh()

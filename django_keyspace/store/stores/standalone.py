@@ -1,7 +1,8 @@
 """The store of a folder or a single node, which orders its own writes.
 
 :meth:`Store.write_many` orders the writes of an embedded store: it acquires the writer lock, decides the log time and
-what must be evicted, applies the operations in one transaction and commits.
+what must be evicted, applies the operations in one transaction and commits. A single write, such as a cache's ``incr``,
+enters through :meth:`Store.make_write`, and usually takes the fast path :meth:`Store._write_one`.
 
 The rules for interrupts (``base.py``) and reentrant writes (``writable.py``) apply here too.
 """

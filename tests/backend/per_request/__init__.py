@@ -1,1 +1,1 @@
-"""Tests of the consistency level ``request``."""
+"""Tests of how the cache follows Django's requests."""
