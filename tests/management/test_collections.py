@@ -54,7 +54,7 @@ def test_copy_merge_and_replace(place: Place, settings: Any, tmp_path: Path) -> 
     succeed("keyspace_copy", "source", "default", "--yes")
     assert contents(cache) == wanted and cache._execute(("clear", cache._database, False)) == 0
 
-    succeed("keyspace_backup", "--to", backup)
+    succeed("keyspace_backup", "--alias", "default", "--to", backup)
     for flags in (["--replace"], []):
         cache.lset("list", 1200, [1201])
         cache.delete("hash")

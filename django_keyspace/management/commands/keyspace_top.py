@@ -29,8 +29,8 @@ class Command(KeyspaceCommand):
         "A prefix consists of KEY_PREFIX, the version and the key up to its first colon. For example, news:7:title "
         "counts under :1:news:, and a key without a colon under :1:. Sessions, cached pages and fragments are "
         "grouped by kind, and model instances by model.\n\n"
-        "Calls are counted only while the command runs. A node does not see local reads. With request consistency, "
-        "a process's reads from memory count at most five times a second for each key."
+        "Calls are counted only while the command runs. A node does not see local reads. Each process reports "
+        "the reads from its memory five times a second."
     )
     example = "keyspace_top --seconds 5 --limit 10"
     json_help = "Print up to 1,000 prefixes and keys as JSON."

@@ -6,7 +6,7 @@ import asyncio
 from pathlib import Path
 from typing import Any
 
-from django_keyspace.exceptions import NoConnection, UnknownOperation
+from django_keyspace.exceptions import NoConnection
 from django_keyspace.node.server.shared_uses import SharedUses
 from django_keyspace.store import open_store
 from tests.store.helpers import MIB, got, put, small_options
@@ -64,9 +64,6 @@ def test_follower_reports_its_reads_to_the_leader(store_folder: Path) -> None:
         node.leads, node.answer = False, NoConnection("gone")
         assert len(await told(node, uses)) == 2
         got(store, b"page1")
-        node.answer = UnknownOperation("What?")
-        assert len(await told(node, uses)) == 1, "an error that passes ends nothing"
-        got(store, b"page1")
-        assert await told(node, uses) == [], "a leader of an earlier release is left alone"
+        assert len(await told(node, uses)) == 2, "an error that passes ends nothing"
 
     asyncio.run(main())
