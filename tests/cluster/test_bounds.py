@@ -26,6 +26,7 @@ from django_keyspace.exceptions import (
 from django_keyspace.node import process as node_process
 from django_keyspace.operations import CHANGES, OPERATIONS, Call, safe_read
 from django_keyspace.operations.collections import collection_call
+from django_keyspace.store.records.record import HEADER_BYTES
 from django_keyspace.testing import RunningCluster, running_cluster, running_node
 from django_keyspace.testing.cluster import ask_node, await_found
 from tests.cluster.releases import OURS
@@ -109,9 +110,8 @@ def test_memory_and_max_bytes_hold_for_every_operation(seed: int, members: int, 
                 refusals.add(type(error))
             assert all(node.is_running() for node in cluster.nodes.values()), name
             assert ask(cluster, "status")["used_bytes"] <= 1.25 * MAX_BYTES, name
-            assert ask(cluster, "incr", 0, b"count", 0, 0, None, 0) == acknowledged, (
-                f"a refusal of {name} had an effect"
-            )
+            counter = ask(cluster, "get", 0, b"count")  # not incr, since the request may have filled the store
+            assert (int(counter[HEADER_BYTES:]) if counter else 0) == acknowledged, f"a refusal of {name} had an effect"
         assert ValueTooLarge in refusals and acknowledged > len(samples.NAMES) // 2
         assert await_found(lambda: len(digests(cluster)) == 1 or None)
         for node in cluster.nodes.values():

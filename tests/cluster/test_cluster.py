@@ -60,7 +60,7 @@ def test_operators_see_role_term_and_lag(cluster: RunningCluster) -> None:
     metrics = page(leader, "/metrics")
     for line in ('keyspace_cluster_role{role="leader"} 1', "keyspace_cluster_has_leader 1"):
         assert line in metrics
-    for name in ("term", "commit", "applied", "log_ms"):
+    for name in ("term", "commit", "applied", "log_timestamp_seconds"):
         assert f"\nkeyspace_cluster_{name} " in metrics
     assert f'keyspace_cluster_lag{{member="{follower.node_id}"}} ' in metrics
 

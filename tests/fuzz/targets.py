@@ -20,6 +20,7 @@ from django_keyspace.node.cluster.link import PeerLink
 from django_keyspace.node.kyoto.connection import dialect_factory
 from django_keyspace.node.kyoto.tycoon import tycoon
 from django_keyspace.node.kyoto.tyrant import tyrant
+from django_keyspace.node.leases.single_node import SingleNodeLeases
 from django_keyspace.node.redis.connection import redis_factory
 from django_keyspace.node.security.audit_log import AuditLog
 from django_keyspace.node.server import connection as connection_module
@@ -212,6 +213,7 @@ class Log:
 
     def __init__(self, store: Store) -> None:
         self.store = store
+        self.grantor = SingleNodeLeases(store).grantor
         self.waiting: list[tuple[Sequence[Any], Any]] = []
 
     def propose(self, calls: Sequence[Any], size_bytes: int, done: Any, writer: int = 0) -> None:
@@ -351,7 +353,7 @@ def _check_answers(written: bytes) -> None:
         expect(type(message) is tuple and len(message) >= 3, "An answer has fewer than three parts.")
         request_id, status, _, *more = message
         expect(request_id == "keyspace" or isinstance(status, str), "An answer has no status.")
-        expect(not more or (status == OK and len(more) == 2), "An answer has more than an index and an extra's reply.")
+        expect(not more or (status == OK and len(more) == 3), "An answer has more than a result and a grant.")
 
 
 # --- The client's side of a connection

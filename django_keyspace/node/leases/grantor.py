@@ -262,7 +262,7 @@ class Grantor:
         if marks is None:
             return True
         key = write[2]
-        return key not in marks.by_key and key not in marks.leased_until_ms and not marks.popularity.knows(key)
+        return key not in marks.by_key and not marks.leased_until_ms and not marks.popularity.knows(key)
 
     def _limit_marks(self, database: int, records_max: int, now_ms: int) -> None:
         """Keep a database's marks to a share of its ``MAX_ENTRIES``, and revoke the newest of any others (rule 8)."""
