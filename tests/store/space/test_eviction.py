@@ -240,7 +240,7 @@ def test_expired_records_are_evicted_first(make_store: MakeStore) -> None:
 def test_other_processes_uses_count(make_store: MakeStore, store_folder: Path) -> None:
     """Records that only another process reads stay."""
     store = make_store()
-    number = fill(store, 0, 1)
+    number = fill(store, 0, 0.5)  # not yet full, or a record could be evicted before its first read
     for index in range(50):
         put(store, b"theirs%02d" % index, PAGE)
     reader = (

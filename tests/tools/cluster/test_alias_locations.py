@@ -173,7 +173,8 @@ def test_the_node_prints_a_location_for_each_alias(
             settings.CACHES = caches
             assert [(one.is_remote, one.database) for one in site_configs().values()] == [(True, 0), (True, 1)]
             assert ids() == (["keyspace.W023"] if lacks_the_flag else [])
-            assert flags or f"--durability {cache_durability}" in "".join(lines), "it syncs no more than needed"
+            needed = "commit" if cache_durability == "commit" else "auto"
+            assert flags or f"--durability {needed}" in "".join(lines), "it syncs no more than needed"
             assert flags or f"--id dev --data {tmp_path / 'keyspace-node'} " in "".join(lines), "it keeps its data"
             port = urlparse(caches["default"]["LOCATION"]).port
             assert flags or f"--listen 0.0.0.0:{port} " in "".join(lines), "it keeps its port"
