@@ -273,8 +273,10 @@ def _target_of_data_folder(path: str, options: Mapping[str, Any]) -> Target:
 
 
 def _location_of_node_in(path: str) -> str:
-    if HAS_UNIX_SOCKETS:
-        return f"keyspace+unix://{os.path.join(path, SOCKET_FILE)}"
+    socket_path = os.path.join(path, SOCKET_FILE)
+    # A node has no socket if that path is too long for one.
+    if HAS_UNIX_SOCKETS and (os.path.exists(socket_path) or running_address(path) is None):
+        return f"keyspace+unix://{socket_path}"
     if address := running_address(path):
         return f"keyspace://{address}"
     raise NoConnection(f"No node runs in {path}.")

@@ -314,8 +314,9 @@ def test_a_restart_revokes_all_copies() -> None:
         assert cache.get("k") == "new"
 
 
-def test_the_store_of_a_running_node_is_refused() -> None:
-    with running_node() as node:
+@pytest.mark.parametrize("name", ["node", "too-long-for-a-socket" * 6], ids=["socket", "no socket"])
+def test_the_store_of_a_running_node_is_refused(store_folder: Path, name: str) -> None:
+    with running_node(data=store_folder.parent / name) as node:
         cache, _ = connect(node.location)
         cache.set("k", 1)
         path = cache.status()["path"]
@@ -323,7 +324,7 @@ def test_the_store_of_a_running_node_is_refused() -> None:
         try:
             with pytest.raises(ForeignStore, match=r"store of a running node.*keyspace://127\.0\.0\.1:\d+"):
                 store.write("delete", 0, cache.make_key("k").encode())
-            assert target_from({"location": path}).nodes is not None, "a command goes through the node"
+            assert target_from({"location": path}).engine.execute("status")["records"] == 1, "through the node"
             node.kill()
             assert store.write("delete", 0, cache.make_key("k").encode())
         finally:
