@@ -11,7 +11,6 @@ ends included. All keys are keys of the store.
 from __future__ import annotations
 
 import itertools
-import os.path
 import time
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
@@ -135,7 +134,7 @@ class View:
 
     def fetch_page(self, span: Span, forward: bool, row_count: int) -> Steps[Page]:
         """Return the first rows of a walk through a span: up to so many of the store, and the pending ones among them."""
-        prefix = os.path.commonprefix([span.low, span.high]) or b""  # noqa: RUF071 - these are keys, not paths
+        prefix = _common_prefix(span.low, span.high)
         start = span.low if forward else span.high
         listed, has_more = yield from ops.list_page(self.database, prefix, start, False, forward, row_count, True)
         fresh = {key: record for key, record in listed if span.low <= key <= span.high}
@@ -325,3 +324,10 @@ def _deadline_ms(expire: Expire) -> int:
 
 def _now_ms() -> int:
     return time.time_ns() // 1_000_000
+
+
+def _common_prefix(first: bytes, second: bytes) -> bytes:
+    for length, (first_byte, second_byte) in enumerate(zip(first, second, strict=False)):
+        if first_byte != second_byte:
+            return first[:length]
+    return min(first, second, key=len)
