@@ -53,7 +53,9 @@ class LeasedEngine:
 
     def execute(self, name: str, *arguments: Any) -> Any:
         """Run an operation. Raises KeyspaceError."""
-        if name not in LOOKUPS or arguments[0] != self._database or not arguments[1]:
+        # A lookup's arguments are the database, and its key or keys.
+        is_own_lookup = name in LOOKUPS and arguments[0] == self._database
+        if not is_own_lookup or not arguments[1]:
             if self._is_worth_asking(name):
                 return self._ask(name, arguments)
             return self.engine.execute(name, *arguments)
@@ -71,7 +73,9 @@ class LeasedEngine:
 
     async def aexecute(self, name: str, *arguments: Any) -> Any:
         """Async version of :meth:`execute`."""
-        if name not in LOOKUPS or arguments[0] != self._database or not arguments[1]:
+        # A lookup's arguments are the database, and its key or keys.
+        is_own_lookup = name in LOOKUPS and arguments[0] == self._database
+        if not is_own_lookup or not arguments[1]:
             if self._is_worth_asking(name):
                 return await self._aask(name, arguments)
             return await self.engine.aexecute(name, *arguments)

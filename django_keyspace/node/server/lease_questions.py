@@ -22,8 +22,9 @@ _READS_MAX: Final = 2**40
 
 def question_in(extra: Any, limits: Limits) -> Question | None:
     """Return the valid question in a request's extra, or None."""
-    if len(extra) == 2 and extra[0] == CLAIM_EXTRA and type(extra[1]) is tuple:
-        extra = extra[1]
+    match extra:
+        case outer_name, tuple(argument) if outer_name == CLAIM_EXTRA:
+            extra = argument
     if len(extra) != 6:
         return None
     name, database, epoch, position, _, uses = extra
@@ -37,10 +38,14 @@ def question_in(extra: Any, limits: Limits) -> Question | None:
 def _are_valid_uses(uses: Any) -> bool:
     match uses:
         case int(hits), tuple(keys), tuple(reads) if keys and len(keys) == len(reads):
-            if set(map(type, keys)) != {bytes} or set(map(type, reads)) != {int}:
+            key_types = set(map(type, keys))
+            count_types = set(map(type, reads))
+            if key_types != {bytes} or count_types != {int}:
                 return False
             has_valid_keys = b"" not in keys and max(map(len, keys)) <= KEY_BYTES_MAX
-            return has_valid_keys and min(hits, *reads) >= 0 and max(hits, *reads) <= _READS_MAX
+            counts = (hits, *reads)
+            has_valid_counts = min(counts) >= 0 and max(counts) <= _READS_MAX
+            return has_valid_keys and has_valid_counts
     return False
 
 
