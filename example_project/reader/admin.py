@@ -22,6 +22,7 @@ class BookmarkAdmin(kv.ModelAdmin):
     date_hierarchy = "saved_at"
     show_facets = admin.ShowFacets.ALWAYS
     actions = ["mark_read"]
+    view_on_site = False  # only its owner can open a bookmark's page
 
     class Media:
         """Makes a double click on Save count once."""

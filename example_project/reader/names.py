@@ -19,11 +19,12 @@ def complete(request: HttpRequest) -> JsonResponse:
 
 
 def did_you_mean(text: str) -> list[str]:
-    """Return the module names within two edits of the text, nearest first."""
+    """Return the module names within two edits of the text, nearest first. Of a dotted name, only the package counts."""
+    package, _, _ = text.partition(".")
     index_names()
     records = get_cache("records")
     try:
-        keys = records.match_similar(name_key(text), distance=2, max_keys=5)
+        keys = records.match_similar(name_key(package), distance=2, max_keys=5)
     except NotSupported:  # The search extra isn't installed.
         return []
     return list(records.get_many(keys).values())

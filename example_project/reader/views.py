@@ -72,8 +72,7 @@ def module(request: HttpRequest, name: str) -> HttpResponse:
     try:
         page = rendering.get_page(name)
     except rendering.ModuleNotFound:
-        package, _, _ = name.partition(".")
-        return render(request, "reader/not_found.html", {"similar": names.did_you_mean(package)}, status=404)
+        return render(request, "reader/not_found.html", {"similar": names.did_you_mean(name)}, status=404)
     except rendering.RenderFailed as error:
         return render(request, "reader/module_failed.html", {"name": name, "reason": str(error)})
     except rendering.RenderBusy:

@@ -25,6 +25,11 @@ window.submissions = 0;
 addEventListener("submit", (event) => { event.preventDefault(); window.submissions += 1; });
 """
 """Keeps the page open, as a slow answer would."""
+SHOW_MESSAGES = """
+for (const id of ["failure", "reasons", "warnings"]) {
+  Object.assign(document.getElementById(id), { hidden: false, textContent: "n2 is unreachable." });
+}
+"""
 
 
 @pytest.fixture
@@ -57,16 +62,24 @@ def submissions_of_a_double_click(chrome, button) -> int:
     return chrome.execute_script("return window.submissions")
 
 
-def test_kill_stops_one_node_even_if_the_rows_move(switched, site_url, chrome):
+def test_a_double_click_on_kill_stops_one_node(switched, site_url, chrome):
     chrome.get(f"{site_url}status/")
     first, second, _ = chrome.find_elements("css selector", "td.switch button")
     wait = WebDriverWait(chrome, 60, 0.05)
     click(chrome, second, 1)
     wait.until(lambda _: switched["n2"].done)
-    # The report of the missing node pushes the table down, so the row above is now under the mouse.
+    # On a narrow screen, a longer headline can push the row above under the mouse.
     click(chrome, first, 2)
     wait.until_not(lambda _: chrome.find_elements("css selector", "[aria-busy]"))
     assert [node.done for node in switched.values()] == [[], ["killed"], []]
+
+
+def test_messages_do_not_move_another_kill_button_under_the_mouse(switched, site_url, chrome):
+    chrome.get(f"{site_url}status/")
+    button = chrome.find_element("css selector", "td.switch button")
+    place_before = button.location
+    chrome.execute_script(SHOW_MESSAGES)
+    assert button.location == place_before
 
 
 def test_save_sends_its_form_once(site_url, chrome):

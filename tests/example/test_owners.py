@@ -42,7 +42,9 @@ assert "errornote" in client.post("/admin/reader/bookmark/add/", fields).text, "
 
 colleague = Client(SERVER_NAME="localhost")
 colleague.force_login(grace)
-form = colleague.get("/admin/reader/bookmark/1/change/").context_data["adminform"].form
+page = colleague.get("/admin/reader/bookmark/1/change/")
+assert "View on site" not in page.text, "a link to a page that only the owner can open"
+form = page.context_data["adminform"].form
 changed = fields | {"note": "from grace", "revision": form["revision"].value()}
 assert colleague.post("/admin/reader/bookmark/1/change/", changed).status_code == 302
 assert "from grace" in client.get("/bookmarks/").text, "an edit has changed the owner"

@@ -210,5 +210,10 @@ def test_a_search_for_a_dotted_name_finds_that_module_first(browser, name):
     assert found[:1] == [name]
 
 
+@pytest.mark.parametrize("text", ["json.loads", "json.decodr", "jsno.decoder"])
+def test_a_search_for_another_dotted_name_suggests_its_package(browser, text):
+    assert 'Did you mean <a href="/module/json/">' in text_of(browser.get("/", {"q": text}))
+
+
 def test_a_module_that_is_another_name_for_one_has_a_page(browser):
     assert "abspath" in text_of(browser.get("/module/os.path/"))
