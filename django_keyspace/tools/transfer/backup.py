@@ -89,10 +89,11 @@ class FolderSource:
 class NodeSource:
     """Copies of a node's store, over its clients' port: see :class:`Source`."""
 
-    def __init__(self, kind: str, name: str, endpoint: Endpoint, security: Security) -> None:
-        self.kind = kind
-        self.name = name
-        self._endpoint = endpoint
+    def __init__(self, node: Answer, security: Security) -> None:
+        self.kind = "node" if node.facts["role"] == ALONE else "cluster"
+        self.name = node.name
+        self._endpoint = node.endpoint
+        self._cluster_id = node.facts["cluster"] or ""
         self._security = security
 
     @contextmanager
@@ -111,6 +112,9 @@ class NodeSource:
                 metadata = _ask(connection, "copy_begin")
             except UnknownOperation as error:
                 raise older_node(self.name) from error
+            if self.kind == "cluster":
+                # Each member has its own store id, and the next backup may be read from another member.
+                metadata["store_id"] = self._cluster_id
             yield metadata, _read_chunks(connection, metadata["copy"])
         finally:
             connection.close()
@@ -162,18 +166,16 @@ def source_of(target: Target, member: str | None = None, *, may_be_stale: bool =
         raise ConfigurationError(f"{target.name} cannot be backed up.")
     replies = ask_all(nodes)
     node = _choose_node(replies, member)
-    # A single node outside any cluster has all writes, so there is nothing to wait for.
-    if node.facts["role"] == ALONE:
-        return NodeSource("node", node.name, node.endpoint, nodes.security)
+    source = NodeSource(node, nodes.security)
     # A member may lag behind, so wait until it has applied the writes that the backup must include.
-    if not may_be_stale:
+    if source.kind == "cluster" and not may_be_stale:
         # A safe read of any key returns a log index, and every write acknowledged so far is at or before it.
         try:
             index = target.engine.execute(*safe_read(("exists", 0, b"backup")))[1]
         except NoLeader as error:
             raise NoLeader(f"{error} Use --stale to back up {node.name} anyway.") from error
         _await_index(nodes, node, index)
-    return NodeSource("cluster", node.name, node.endpoint, nodes.security)
+    return source
 
 
 def _choose_node(replies: Answers, member: str | None) -> Answer:
@@ -290,9 +292,6 @@ def _write_backup(
             store_fields = {name: metadata[name] for name in Description.__dataclass_fields__ if name in metadata}
             description = replace(site, release=__version__, source=source.kind, made_at=made_at, **store_fields)
             advance = on_attempt(description.used_bytes)
-            if source.kind == "cluster":
-                # Each member has its own store id, and the next backup may be read from another member.
-                description = replace(description, store_id="")
             writer = BackupWriter(path, description)
             on_error.callback(writer.abort)
             for chunk in chunks:

@@ -56,7 +56,7 @@ class Description:
         used_bytes: bytes of the store's pages that held data.
         database: the database that the alias or URL named, if any. The backup holds all databases.
         aliases: the site's aliases that used the store, each with its database.
-        store_id: the random name of a folder's or a single node's store; empty for a cluster, whose members' names differ.
+        store_id: the random name of the store, or of the cluster. Releases up to 0.18.0 leave it empty for a cluster.
         location_id: a digest of the location, which recognizes a store without aliases.
     """
 

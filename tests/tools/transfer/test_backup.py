@@ -338,6 +338,36 @@ def test_an_emptied_node_does_not_replace_its_backup(tmp_path: Path) -> None:
     assert file.read_bytes() == good
 
 
+@pytest.mark.slow
+@pytest.mark.skipif(IS_WINDOWS, reason="needs a cluster")
+def test_a_new_cluster_with_a_longer_log_does_not_replace_a_backup(settings: Any, tmp_path: Path) -> None:
+    file = tmp_path / "records.keyspace"
+
+    def use(location: Any, count: int) -> None:
+        settings.CACHES = {"default": alias_at(location)}
+        for _ in range(count):
+            cache.set("order:1", 1)
+
+    def back_up(*flags: str) -> str:
+        return run("keyspace_backup", "--alias", "default", "--to", file, *flags).error or ""
+
+    use(tmp_path / "folder", 1)
+    cache.set("order:2", 2)
+    assert back_up() == ""
+    of_folder = file.read_bytes()
+    with running_cluster() as cluster:
+        use(cluster.location, 20)
+        assert "holds far less" in back_up() and file.read_bytes() == of_folder
+        cache.set("order:2", 2)
+        for member in ("n1", "n2", "n3"):
+            assert back_up("--node", member) == ""
+        assert Path(f"{file}.old").read_bytes() == of_folder, "all members count as one store"
+    of_cluster = file.read_bytes()
+    with running_cluster(1) as cluster:
+        use(cluster.location, 60)
+        assert "holds far less" in back_up() and file.read_bytes() == of_cluster
+
+
 def test_a_file_beside_the_backup_stays(backup: Path, tmp_path: Path) -> None:
     (tmp_path / "backup.new").write_text("mine")
     assert run("keyspace_backup", "--location", tmp_path / "store", "--to", backup).error is None
