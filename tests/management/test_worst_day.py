@@ -172,7 +172,7 @@ def bring_back_one_record_and_one_object(site: Site) -> None:
     close_folder(site.root / "rescue")
     module, shell = (site.localize(block.text) for block in blocks(section(BACKUPS, "One object")))
     names = {"CACHES": dict(site.settings.CACHES), "Player": site.player_model}
-    exec(module.replace("from shop.settings import *", ""), names)
+    exec(module.replace("from mysite.settings import *", ""), names)
     site.settings.CACHES = names["CACHES"]
     exec(shell, names)
     bring_back_an_overwritten_object(site)

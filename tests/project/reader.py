@@ -88,7 +88,7 @@ class Reader:
                 {"start": self.start_unit, "stop": self.stop}[action](unit)
             return ""
         command = self.localize(line).removeprefix("sudo -u shop ").replace(" -o shop", "")
-        if re.search("keyspace_(restore|clear)", command):
+        if "keyspace_restore" in command:
             command += " --yes"
         done = subprocess.run(
             ["sh", "-c", command],

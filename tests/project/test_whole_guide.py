@@ -89,7 +89,7 @@ def develop(reader: Reader) -> None:
     assert "viewed 1 times" in ada.open("/products/1/")
     assert "viewed 2 times" in ada.open("/products/1/")
     assert "Items in your cart: 1" in ada.press_button("/products/1/")
-    reader.type("python manage.py keyspace_clear --alias default")
+    reader.type("python manage.py keyspace_clear --alias default --yes")
     assert ada.press_button("/cart/") == "Your order has the number 1."
 
     with ThreadPoolExecutor(5) as pool:
@@ -138,7 +138,7 @@ def operate(reader: Reader) -> None:
     reader.follow("Move to three nodes")
     (reader.root / "var/lib/shop/records").rename(reader.root / "former-records")
     await_receipts(reader, [receipt] * 2)
-    run_nightly_backup(reader)
+    assert "which was kept as" in run_nightly_backup(reader)
 
     status = reader.type("shop-manage keyspace_status --alias records")
     reader.kill(re.findall(r"^\s*(n\d) .* leader ", status, re.MULTILINE)[0])
