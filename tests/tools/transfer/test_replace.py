@@ -206,7 +206,9 @@ def test_indexes_stay_consistent_while_the_site_writes(place: Place, backup: Pat
     writer.start()
     try:
         for _ in range(8):
-            replace(backup)
+            error = run("keyspace_restore", backup, "--replace", "--yes", "--alias", "default").error
+            # The writer may take an address just before its object is restored.
+            assert error is None or "have the same unique values" in error
         assert writer.is_alive() and writes
     finally:
         stop.set()
