@@ -60,12 +60,15 @@ def ask(request: pytest.FixtureRequest) -> Iterator[Callable[..., Any]]:
 
 @pytest.fixture
 def embedded_alias(store_folder: Path, settings: Any) -> None:
-    """The aliases "default" and "other" are on a new store in this process: for what does not depend on the engine."""
+    """The aliases "default" and "other" are on a new store in this process: for what does not depend on the engine.
+
+    Writes do not wait for the disk. Some tests make tens of thousands, which would take minutes on Windows.
+    """
     settings.CACHES = {
         alias: {
             "BACKEND": "django_keyspace.backend.KeyspaceCache",
             "LOCATION": str(store_folder),
-            **alias_params(database=database),
+            **alias_params(database=database, durability="interval"),
         }
         for alias, database in DATABASES.items()
     }
