@@ -30,7 +30,6 @@ from django_keyspace.exceptions import (
 )
 from django_keyspace.node.server.backup_copies import CRC_BYTES, copy_store
 from django_keyspace.operations import safe_read
-from django_keyspace.protocol.addresses import Endpoint
 from django_keyspace.protocol.frames import OK
 from django_keyspace.protocol.security import Security
 from django_keyspace.store import Store
