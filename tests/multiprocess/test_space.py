@@ -10,6 +10,7 @@ import pytest
 
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.exceptions import NoSpace
+from django_keyspace.store.environment.checkpoints import Checkpoints
 from django_keyspace.store.stores.maintenance import Maintenance
 
 MIB = 1 << 20
@@ -72,6 +73,26 @@ def test_full_cache_evicts_and_never_fails(fleet, folder, make_cache):
     assert status["used_bytes"] <= options["max_bytes"] * 1.25
     assert status["records"] > 100
     assert _file_bytes(folder) < 4 * options["max_bytes"]
+
+
+@pytest.mark.slow
+def test_a_durable_write_succeeds_if_another_process_outgrows_the_map_before_its_sync(
+    fleet, folder, make_cache, monkeypatch
+):
+    options = {"map_bytes": MIB, "value_bytes_max": 64 << 10, "evictable": False}
+    cache = make_cache(**options)
+    cache.set("first", 1)
+    take = Checkpoints.take
+
+    def grow_and_take(checkpoints):
+        monkeypatch.setattr(Checkpoints, "take", take)
+        filler = fleet.start("storing.fill", folder=folder, name="a", count=600, options=options)
+        assert filler.result()["errors"] == {}
+        return take(checkpoints)
+
+    monkeypatch.setattr(Checkpoints, "take", grow_and_take)
+    cache.set("second", 2)
+    assert _file_bytes(folder) > MIB and cache.get("second") == 2
 
 
 @pytest.mark.stress

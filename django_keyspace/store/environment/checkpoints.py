@@ -389,7 +389,7 @@ class Checkpoints:
             began_s = steady_s()
             self._sync(previous)
             sync_s = steady_s() - began_s
-            # Give up if commits kept interfering, if a failed sync makes this one unreliable, or if the data file was replaced.
+            # Give up if other commits interfered, if a failed sync makes this one unreliable, or if the data file was replaced.
             if captured is None or self._folder.has_failed_sync() or self._folder.identity() != environment.identity:
                 return False
             checkpoint, written_bytes = captured
@@ -434,9 +434,10 @@ class Checkpoints:
     def _capture(self) -> tuple[Checkpoint, int] | None:
         """Return the last commit as a checkpoint, and the stamp's total of bytes written up to it.
 
-        The roots are read from LMDB's meta page while others may write. Returns None if their commits kept interfering.
+        The roots are read from LMDB's meta page while others may write. Returns None if their commits kept interfering,
+        or have outgrown this process's map. Its next transaction then enlarges the map.
         """
-        with LmdbFile(self._folder.file(DATA_FILE)) as file:
+        with LmdbFile(self._folder.file(DATA_FILE)) as file, contextlib.suppress(lmdb.MapResizedError):
             for _ in range(_CAPTURES_MAX):
                 with contextlib.suppress(lmdb.BadTxnError), self._environment.begin_checked() as txn:
                     roots = file.read_roots(txn.id())
