@@ -95,6 +95,24 @@ def test_a_durable_write_succeeds_if_another_process_outgrows_the_map_before_its
     assert _file_bytes(folder) > MIB and cache.get("second") == 2
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("max_bytes", [64 * MIB, 1 << 50], ids=["large disk", "small disk"])
+def test_the_upkeep_of_an_idle_process_follows_a_map_that_another_has_outgrown(
+    fleet, folder, make_cache, monkeypatch, max_bytes
+):
+    monkeypatch.setattr(Maintenance, "start", lambda self: None)
+    options = {"map_bytes": MIB, "max_bytes": max_bytes, "value_bytes_max": 64 << 10}
+    cache = make_cache(**options)
+    cache.set("first", 1)
+    filler = fleet.start("storing.fill", folder=folder, name="a", count=600, options=options)
+    assert filler.result()["errors"] == {}
+    store = cache._alias_state.engine.store
+
+    store._maintenance.tick()
+
+    assert store.last_revision() > 600
+
+
 @pytest.mark.stress
 @pytest.mark.parametrize("map_bytes", [MIB, 64 * MIB])
 @pytest.mark.exhaustive

@@ -218,6 +218,16 @@ class BaseStore:
                 self._recover(error)
         raise StorageError(f"The store {self.path} could not be read in {ATTEMPTS_MAX} attempts. See the log for why.")
 
+    def read_if_open(self, what: str, do: Callable[[Any, Environment], T]) -> T | None:
+        """Like :meth:`read_transaction`, but return None instead of opening a closed store. The upkeep reads in this way."""
+        with self._inside(what) as environment:
+            if environment is None:
+                return None
+            with contextlib.suppress(lmdb.MapResizedError), environment.begin_checked() as txn:
+                return do(txn, environment)
+        # Another process has outgrown the map, which an ordinary read enlarges.
+        return self.read_transaction(what, do)
+
     @property
     def is_open(self) -> bool:
         """Return whether this process has the store open."""

@@ -12,7 +12,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from time import monotonic
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.store.concurrency.background_thread import BackgroundThread
@@ -22,6 +22,8 @@ from django_keyspace.store.tables import leftovers
 from django_keyspace.store.tables.pages import LostPages
 
 if TYPE_CHECKING:
+    from django_keyspace.operations import Call
+    from django_keyspace.store.environment.environment import Environment
     from django_keyspace.store.stores.replicated import ReplicatedStore
     from django_keyspace.store.stores.standalone import Store
     from django_keyspace.store.stores.writable import WritableStore
@@ -282,14 +284,13 @@ class Maintenance(BaseMaintenance):
 
     def _free_lost_pages(self) -> None:
         """Free the pages of collections whose records a process of an earlier release has deleted."""
-        with self._store._inside("look for lost pages") as environment:
-            if environment is None:
-                return
-            with environment.begin_checked() as txn:
-                if leftovers.exist(txn, environment):
-                    return  # the search would find them too, and free whole values at once
-                calls = self._lost_pages.find(txn, environment)
-        for call in calls:
+
+        def find(txn: Any, environment: Environment) -> list[Call]:
+            if leftovers.exist(txn, environment):
+                return []  # the search would find them too, and free whole values at once
+            return self._lost_pages.find(txn, environment)
+
+        for call in self._store.read_if_open("look for lost pages", find) or []:
             if not self.is_stopping:
                 self._store.write(*call)
 

@@ -260,10 +260,13 @@ class Store(WritableStore):
         Returns:
             True if the limit has changed.
         """
-        environment = self._environment
-        if environment is None:
+        if self._environment is None:
             return False
-        limit_bytes = self._disk_limit.measure(environment.committed_bytes)
+
+        def data_bytes() -> int:
+            return self.read_if_open("measure", lambda txn, environment: environment.data_bytes(txn)) or 0
+
+        limit_bytes = self._disk_limit.measure(data_bytes)
         if limit_bytes is not None:
             self._admission.limit_to(limit_bytes)
         return limit_bytes is not None
@@ -784,11 +787,8 @@ class Store(WritableStore):
 
     def last_revision(self) -> int:
         """Return the revision of the last write of any process, or 0 if the store is not open."""
-        with self._inside("look for writes") as environment:
-            if environment is None:
-                return 0
-            with environment.begin_checked() as txn:
-                return int(environment.read_meta(txn).revision)
+        meta = self.read_if_open("look for writes", lambda txn, environment: environment.read_meta(txn))
+        return 0 if meta is None else int(meta.revision)
 
     def protect_commits(self) -> None:
         """Return once a power cut cannot undo the commits so far. For a store with the durability ``interval``.
@@ -918,11 +918,7 @@ class Store(WritableStore):
 
     def leftovers_progress(self) -> object:
         """Return a value that changes with each step of freeing; None if there is nothing to free, or the store is closed."""
-        with self._inside("look for leftovers") as environment:
-            if environment is None:
-                return None
-            with environment.begin_checked() as txn:
-                return leftovers.progress(txn, environment)
+        return self.read_if_open("look for leftovers", leftovers.progress)
 
     def prepare_copy(self) -> None:
         """Finish a recovery, because a copy must not hold dropped records."""
@@ -934,22 +930,22 @@ class Store(WritableStore):
         """Return a value that changes with each step of a sweep; None if no sweep is due, or the store is closed."""
         if clock.is_frozen():
             return None  # a test that fakes the year 2040 must not delete today's records
-        with self._inside("look for due records") as environment:
-            if environment is None:
+
+        def first_due(txn: Any, environment: Environment) -> object:
+            # The next test may set the clock back, and need the objects that were prepared for that date.
+            if is_temporary(self.path) and environment.data_bytes(txn) < self._admission.limit_bytes // 2:
                 return None
-            with environment.begin_checked() as txn:
-                # The next test may set the clock back, and need the objects that were prepared for that date.
-                if is_temporary(self.path) and environment.data_bytes(txn) < self._admission.limit_bytes // 2:
-                    return None
-                return expiry.first_due(WriteContext(txn, environment, self._now(txn), 0))
+            return expiry.first_due(WriteContext(txn, environment, self._now(txn), 0))
+
+        return self.read_if_open("look for due records", first_due)
 
     def due_sessions(self, count_max: int) -> list[bytes]:
-        """Return the ids of up to ``most`` expired client sessions. Writes nothing."""
-        with self._inside("look for sessions") as environment:
-            if environment is None:
-                return []
-            with environment.begin_checked() as txn:
-                return deduplication.due(txn, environment, self._now(txn), count_max)
+        """Return the ids of up to ``count_max`` expired client sessions. Writes nothing."""
+
+        def find(txn: Any, environment: Environment) -> list[bytes]:
+            return deduplication.due(txn, environment, self._now(txn), count_max)
+
+        return self.read_if_open("look for sessions", find) or []
 
     # --- lifecycle
 
