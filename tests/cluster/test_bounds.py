@@ -52,7 +52,8 @@ FLAGS = {"value_bytes_max": 2 * MIB, "max_bytes": MAX_BYTES, "election_timeout_m
 
 
 def ask(cluster: RunningCluster, *call: Any) -> Any:
-    return cluster.ask(cluster.leader().node_id, *call, timeout_s=120)
+    # The largest requests cost each of the three members about 20 s of processor time, which other tests compete for.
+    return cluster.ask(cluster.leader().node_id, *call, timeout_s=600)
 
 
 def once(call: Call, *, again: bool = False) -> Call:
