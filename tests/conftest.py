@@ -25,7 +25,10 @@ from django_keyspace.exceptions import NotSupported
 from django_keyspace.kv import registry as models
 from django_keyspace.store import forget_store
 from django_keyspace.store.stores import registry
-from tests.support import cleanup, left_out, memory_folder, quick
+from tests.support import cleanup, left_out, memory_folder, quick, wine
+
+if IS_WINDOWS and "WINEPREFIX" in os.environ:
+    wine.limit_waits_of_event_loops()
 
 PROMISED_ON_WINDOWS = {
     ".": (
