@@ -1,7 +1,8 @@
 """Refuses writes on a cache inside its own ``atomic()`` block. They would take effect at once, even if the block then failed.
 
 Writes that only fill the cache or keep it true are no part of the site's change, and stay allowed: ``get_or_set``, pages,
-fragments, sessions and invalidations. Locks and models do not use the cache's methods, so they never come here.
+fragments, sessions, invalidations, and ``add`` on an evictable alias. Locks and models do not use the cache's methods, so they
+never come here.
 """
 
 from __future__ import annotations
@@ -100,11 +101,14 @@ def is_guarded(cache: object) -> bool:
     return any(guard.covers(cache) for guard in write_guards())
 
 
-def refusing_writes(cache: object, name: str, steps: Steps[R], key: object = None) -> Steps[R]:
+def refusing_writes(cache: Any, name: str, steps: Steps[R], key: object = None) -> Steps[R]:
     """Return the steps of a call of the method ``name``. Inside an atomic block, they raise before their first write."""
     if not write_guards() or not is_guarded(cache):
         return steps
     if name == "load_script" or inherits_tags(key) or is_page_key(key) or is_session_key(key):
+        return steps
+    # Packages such as django-waffle fill their cache with add(), and the site cannot make them call its block.
+    if name == "add" and cache._alias_state.config.evictable:
         return steps
 
     def refuse_write(call: Call) -> Steps[Any]:
@@ -119,7 +123,8 @@ def direct_write_error(what: str) -> NotSupported:
     """Return the error for a write that would escape the open block."""
     return NotSupported(
         f"{what} was called on the cache inside its atomic block, and would not be part of that block. Nothing was written. "
-        'Write "with cache.atomic() as block:" and call the methods of "block", or move the call out of the with statement.'
+        'Write "with cache.atomic() as block:" and call the methods of "block", or move the call out of the with statement. '
+        "If another package makes the call, give that package an alias of its own."
     )
 
 

@@ -20,7 +20,6 @@ from tests.support.aliases import alias_params
 
 WRITES: dict[str, Callable[[Any], Any]] = {
     "set": lambda cache: cache.set("stock", 1),
-    "add": lambda cache: cache.add("new", 1),
     "incr": lambda cache: cache.incr("stock"),
     "decr": lambda cache: cache.decr(key="stock"),
     "pop": lambda cache: cache.pop("stock"),
@@ -82,6 +81,25 @@ def test_a_direct_write_inside_an_atomic_block_is_refused(store_folder: Path, ba
         WRITES[name](cache)
     assert cache.list_key_values() == {"stock": 5}
     WRITES[name](cache)
+
+
+@pytest.mark.parametrize("backend", [KeyspaceCache, DjangoRedisCache])
+async def test_add_fills_a_cache_inside_an_atomic_block(store_folder: Path, backend: Any) -> None:
+    cache = backend(str(store_folder), alias_params())
+    with cache.atomic() as block:
+        block.set("order", 1)
+        assert [cache.add("flag", number) for number in (1, 2)] == [True, False]
+        assert await cache.aadd("switch", 3)
+        assert cache.list_key_values() == {"flag": 1, "switch": 3}
+    assert cache.get("order") == 1
+
+
+@pytest.mark.parametrize("backend", [KeyspaceCache, DjangoRedisCache])
+def test_add_to_a_durable_alias_is_refused_inside_an_atomic_block(store_folder: Path, backend: Any) -> None:
+    records = backend(str(store_folder), alias_params(evictable=False))
+    with pytest.raises(NotSupported, match=r"add\(\).* an alias of its own"), records.atomic():
+        records.add("seat", 1)
+    assert records.list_keys() == []
 
 
 async def test_only_the_task_of_the_block_is_refused(cache: KeyspaceCache) -> None:
