@@ -9,6 +9,7 @@ import signal
 import sys
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -74,6 +75,12 @@ def make_app(folder: Path) -> Any:
     def answer(word: str, until: str = "") -> str:
         note(word, until)
         return word
+
+    @app.task(name="send_from_a_thread", shared=False, ignore_result=True)
+    def send_from_a_thread(until: str) -> None:
+        note("sender", until)
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(answer.apply_async, ["sent"], retry=False).result()
 
     @app.task(name="stop_in_a_write", shared=False, ignore_result=True)
     def stop_in_a_write() -> None:

@@ -248,6 +248,23 @@ def test_a_chain_continues_after_an_outage(node: Any, make_site: Callable[..., S
 
 
 @pytest.mark.node
+@pytest.mark.parametrize("pool", ["prefork", "threads", pytest.param("solo", marks=pytest.mark.exhaustive)])
+def test_a_thread_of_a_task_waits_for_the_store(
+    node: Any, make_site: Callable[..., Site], monkeypatch: pytest.MonkeyPatch, pool: str
+) -> None:
+    monkeypatch.setenv("JOBS_OPTIONS", '{"timeout_ms": 1000}')
+    site = make_site(node.location)
+    site.app.tasks["send_from_a_thread"].delay("down")
+    site.start_worker(f"--pool={pool}", "--without-mingle", "--without-gossip")
+    site.await_start("sender")
+    node.stop()
+    (site.folder / "down").touch()
+    site.await_warning("waits for the store")
+    node.start()
+    site.await_start("sent")
+
+
+@pytest.mark.node
 @pytest.mark.exhaustive
 def test_discarding_a_job_in_an_outage_repeats_no_other(node: Any, make_site: Callable[..., Site]) -> None:
     site = make_site(node.location)
