@@ -10,12 +10,14 @@ from collections.abc import Iterator
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from enum import Enum, IntFlag, StrEnum
+from hashlib import sha256
 from itertools import count
 from pathlib import Path
 from typing import Any
 from zoneinfo import ZoneInfo
 
 import pytest
+from asgiref.sync import async_to_sync
 from django.core.cache import cache, caches
 from django.db.models import Choices, FileField, IntegerChoices, IntegerField, Model, TextChoices
 from django.http import QueryDict
@@ -25,6 +27,7 @@ from django.utils import translation
 from django.utils.functional import SimpleLazyObject
 from django.utils.safestring import mark_safe
 
+from django_keyspace.backend import memoize
 from django_keyspace.exceptions import InvalidArgument
 
 OURS = "django_keyspace.backend.KeyspaceCache"
@@ -299,7 +302,7 @@ def product_model() -> Iterator[Any]:
 
 
 @pytest.mark.parametrize("options", [{}, {"serializer": "json"}, {"evictable": False}], ids=str)
-@pytest.mark.parametrize("way", [{}, {"lock": True}, {"stale_timeout": 60}, {"key": lambda item: item.pk}], ids="".join)
+@pytest.mark.parametrize("way", [{}, {"lock": True}, {"stale_timeout": 60}, {"key": lambda item: item}], ids="".join)
 def test_a_result_follows_the_fields_of_its_argument(
     product_model: Any, settings: Any, store_folder: Path, options: Any, way: Any
 ) -> None:
@@ -307,8 +310,8 @@ def test_a_result_follows_the_fields_of_its_argument(
     function = counter(**way)
     old, same, new = (product_model(pk=1, price=price, photo="a.png") for price in (3, 3, 4))
     assert same.photo.name == "a.png"  # this replaces the text with a file object
-    assert [function(item) for item in (old, same, new, new, old, new)] == [1, 1, 2, 2, 3, 4]
-    assert [function.invalidate(old), function(new)] == [True, 5]
+    assert [function(item) for item in (old, same, new, new)] == [1, 1, 2, 2]
+    assert [function.invalidate(old), function(new), function(old)] == [True, 3, 4]
 
 
 @pytest.mark.parametrize("serializer", ["pickle", "json", "raw"])
@@ -331,12 +334,67 @@ def test_a_plain_result_for_an_object_needs_no_serializer(
     assert computed_prices == [3, 4]
 
 
-@pytest.mark.parametrize("value", ["text", "7", b"bytes", b"\xff\n", 7, [1, 2]], ids=ascii)
-def test_another_value_under_the_key_of_an_object_is_replaced(product_model: Any, value: object) -> None:
+def hashed_key(key: str, prefix: str, version: int) -> str:
+    return sha256(key.encode()).hexdigest()
+
+
+@pytest.fixture(params=["listed", "hashed", "durable listed", "durable hashed"])
+def kind_of_alias(request: Any, settings: Any, store_folder: Path) -> str:
+    entry = {"BACKEND": OURS, "LOCATION": str(store_folder), "OPTIONS": {"evictable": "durable" not in request.param}}
+    settings.CACHES = {"default": entry | ({"KEY_FUNCTION": hashed_key} if "hashed" in request.param else {})}
+    return request.param
+
+
+def test_the_key_of_a_call_with_an_object_names_its_result(product_model: Any, kind_of_alias: str) -> None:
+    function, item = counter(), product_model(pk=1)
+    assert function(item) == 1
+    assert cache.get(function.cache_key(item)) == 1
+    cache.set(function.cache_key(item), "prepared")
+    assert function(item) == "prepared"
+
+
+@pytest.mark.parametrize("way", [{}, {"lock": True}, {"stale_timeout": 60}], ids="".join)
+@pytest.mark.parametrize("is_async", [False, True])
+def test_results_for_a_changing_object(product_model: Any, kind_of_alias: str, way: Any, is_async: bool) -> None:
+    calls = count(1)
+
+    async def coroutine(item: Any) -> int:
+        return next(calls)
+
+    memoized = cache.memoize(60, prefix="f", **way)(coroutine if is_async else lambda item: next(calls))
+    function = async_to_sync(memoized) if is_async else memoized
+    invalidate = async_to_sync(memoized.ainvalidate) if is_async else memoized.invalidate
+    items = [product_model(pk=1, price=price) for price in range(3)]
+    assert function(product_model(pk=2)) == 1
+    assert [(function(item), function(item)) for item in items] == [(2, 2), (3, 3), (4, 4)]
+    stored = [cache.get(memoized.cache_key(item)) for item in items]
+    assert stored == ([None, None, 4] if "durable" in kind_of_alias else [2, 3, 4])
+    assert invalidate(product_model(pk=1, price=9))
+    assert [function(items[2]), function(product_model(pk=2))] == [5, 1]
+
+
+def test_a_partial_and_a_whole_object_each_keep_their_result(product_model: Any) -> None:
     function = counter()
-    item = product_model(pk=1, price=3)
-    cache.set(function.cache_key(item), value)
-    assert [function(item), function(item)] == [1, 1]
+    partial = product_model.from_db("default", ["id", "photo"], [1, ""])
+    assert [function(item) for item in (partial, product_model(pk=1)) * 2] == [1, 2, 1, 2]
+
+
+def test_an_excluded_field_does_not_count(product_model: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(memoize, "excluded_fields", {("django_keyspace.product", "price")})
+    function = counter()
+    items = [product_model(pk=1, price=3), product_model(pk=1, price=4), product_model(pk=1, photo="a.png")]
+    assert list(map(function, items)) == [1, 1, 2]
+
+
+def test_only_what_a_key_function_returns_counts(product_model: Any) -> None:
+    function = counter(key=lambda item: item.pk)
+    assert [function(product_model(pk=1, price=price)) for price in (3, 4)] == [1, 1]
+
+
+def test_two_copies_of_an_object_count_in_their_places(product_model: Any) -> None:
+    rise = cache.memoize(prefix="rise")(lambda old, new: new.price - old.price)
+    low, high = product_model(pk=1, price=3), product_model(pk=1, price=4)
+    assert [rise(low, high), rise(high, low), rise(new=low, old=high)] == [1, -1, -1]
 
 
 async def test_objects_in_containers_and_of_coroutines_count_too(product_model: Any) -> None:

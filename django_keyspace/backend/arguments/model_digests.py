@@ -1,14 +1,11 @@
-"""Digests of the field values of the model instances among a memoized function's arguments.
-
-An *entry* is what such a call stores: these digests, and its result.
-"""
+"""The digest of the field values of the model instances among a memoized function's arguments."""
 
 from __future__ import annotations
 
-import json
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from decimal import Decimal
 from hashlib import blake2b
+from operator import itemgetter
 from typing import Any, Final
 
 from django.utils.functional import LazyObject, empty
@@ -16,68 +13,42 @@ from django.utils.functional import LazyObject, empty
 _DIGEST_BYTES: Final = 12
 _SCALARS: Final = frozenset({type(None), bool, int, float, str, bytes, Decimal})
 
-Digests = dict[str, str]
-"""A digest for each object, by its model and primary key. Only text, so that every serializer can store it."""
 
-
-def model_instances(values: Iterable[Any], *, nested: bool = True) -> Iterator[Any]:
-    """Yield the saved model instances among some values, and with ``nested`` those inside their containers."""
+def model_instances(values: Iterable[Any]) -> Iterator[Any]:
+    """Yield the saved model instances among some values, and those inside their containers."""
     for value in values:
         if type(value) in _SCALARS:  # Fast path: the usual arguments skip these tests.
             continue
         if issubclass(type(value), LazyObject):  # isinstance() would evaluate it
             if value._wrapped is not empty:
-                yield from model_instances([value._wrapped], nested=nested)
+                yield from model_instances([value._wrapped])
         elif hasattr(getattr(type(value), "_meta", None), "concrete_fields"):
             if value.pk is not None:
                 yield value
-        elif nested and isinstance(value, dict):
+        elif isinstance(value, dict):
             yield from model_instances(dict.items(value))
-        elif nested and isinstance(value, tuple | list | set | frozenset):
+        elif isinstance(value, tuple | list | set | frozenset):
             yield from model_instances(value)
 
 
-def digests_of(instances: Iterable[Any]) -> Digests:
-    """Return the digests of some instances' loaded fields. Copies of one object share a digest that covers them all."""
-    texts_by_object: dict[str, set[str]] = {}
+def fields_digest(instances: Iterable[Any], excluded_fields: Container[tuple[str, str]]) -> str:
+    """Return a digest of some instances' loaded fields. ``excluded_fields`` has a model's label and a field's name."""
+    states = []
     for instance in instances:
         meta = instance._meta
         model = getattr(meta, "concrete_model", None) or type(instance)
-        # Reading a deferred field would query the database.
-        loaded_fields = [
-            field for field in meta.concrete_fields if field.attname in vars(instance) and not field.primary_key
+        values = [
+            (field.attname, _comparable_value(instance, field))
+            for field in meta.concrete_fields
+            # Reading a deferred field would query the database.
+            if field.attname in vars(instance)
+            and not field.primary_key
+            and (field.model._meta.label_lower, field.name) not in excluded_fields
         ]
-        values = [(field.attname, _comparable_value(instance, field)) for field in loaded_fields]
-        texts_by_object.setdefault(f"{model._meta.label_lower}:{instance.pk}", set()).add(repr(values))
-    return {name: _digest(texts) for name, texts in texts_by_object.items()}
-
-
-def make_entry(digests: Digests, result: object) -> object:
-    """Return the entry for a result. If the result needs no serializer, neither does its entry: not all take bytes or lists."""
-    if type(result) is bytes:
-        return json.dumps(digests).encode() + b"\n" + result
-    if type(result) in (str, int, float, bool):
-        return json.dumps([digests, result], ensure_ascii=False)
-    return [digests, result]
-
-
-def fitting_result(entry: Any, digests: Digests, default: object) -> Any:
-    """Return an entry's result, or ``default`` if one of its objects has changed.
-
-    Calls with different objects share a result only if ``key=`` says so.
-    """
-    try:
-        if isinstance(entry, bytes):
-            header, _, payload = entry.partition(b"\n")
-            entry = [json.loads(header), payload]
-        elif isinstance(entry, str):
-            entry = json.loads(entry)
-    except ValueError:  # the site has stored something else under cache_key()
-        return default
-    match entry:
-        case [dict(stored), result] if all(stored.get(name, digest) == digest for name, digest in digests.items()):
-            return result
-    return default
+        states.append((f"{model._meta.label_lower}:{instance.pk}", values))
+    # A set has another order in each process. The sort is stable, so copies of one object keep their places.
+    states.sort(key=itemgetter(0))
+    return blake2b(repr(states).encode(errors="surrogatepass"), digest_size=_DIGEST_BYTES).hexdigest()
 
 
 def _comparable_value(instance: Any, field: Any) -> object:
@@ -91,8 +62,3 @@ def _comparable_value(instance: Any, field: Any) -> object:
         return field.value_to_string(instance)
     except (AttributeError, TypeError, ValueError):  # the field holds an expression, or a value that is not cleaned yet
         return value
-
-
-def _digest(texts: set[str]) -> str:
-    text = "".join(sorted(texts))
-    return blake2b(text.encode(errors="surrogatepass"), digest_size=_DIGEST_BYTES).hexdigest()
