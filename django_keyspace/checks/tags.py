@@ -15,7 +15,7 @@ _DUMMY_BACKEND: Final = "django.core.cache.backends.dummy.DummyCache"
 def check_tag_middleware(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
     """Warn if ``TagMiddleware`` comes after Django's cache middleware, or is missing although the site uses tags.
 
-    In both cases, cached pages get no tags. A site that tracks its tables then refuses to cache them.
+    In both cases, cached pages get no tags. Caching a page that should have some then raises.
     """
     from django_keyspace.backend.tagging.middleware_order import REMEDY, placement
 

@@ -11,6 +11,8 @@ from django.template.base import Parser, Token
 
 import django_keyspace.backend  # noqa: F401 - before its submodules, or two importing threads can deadlock
 from django_keyspace._utils.rate_limited_log import RateLimitedLog
+from django_keyspace.backend.methods import tagger
+from django_keyspace.backend.per_request.serving import follow_requests
 from django_keyspace.backend.tagging import computations
 from django_keyspace.backend.tagging.names import template_tags
 
@@ -23,7 +25,7 @@ _log = RateLimitedLog(logging.getLogger("django_keyspace.backend"))
 @register.simple_tag(takes_context=True)
 def depends_on(context: template.Context, *tags: Any) -> str:
     """``{% depends_on product "prices" %}`` tags the enclosing cached fragments and page."""
-    computations.depends_on(*template_tags(tags))
+    tagger.depends_on(*template_tags(tags))
     if hasattr(context, "request") and all(
         computation.fragment is not None for computation in computations.enclosing()
     ):
@@ -38,4 +40,5 @@ _compile_simple_tag: Callable[[Parser, Token], template.Node] = register.tags["d
 @register.tag("depends_on")
 def _compile(parser: Parser, token: Token) -> template.Node:
     computations.note_use()  # an enclosing fragment reads its start before the tag is rendered
+    follow_requests()
     return _compile_simple_tag(parser, token)

@@ -20,13 +20,15 @@ class RunningRequest:
     """A request that Django has announced with ``request_started``.
 
     Attributes:
+        has_declared_tags: it has called ``depends_on()``.
         waited_s: how long it has waited for slow calls.
     """
 
-    __slots__ = ("_waited_until_s", "is_running", "waited_s")
+    __slots__ = ("_waited_until_s", "has_declared_tags", "is_running", "waited_s")
 
     def __init__(self) -> None:
         self.is_running = True
+        self.has_declared_tags = False
         self.waited_s = self._waited_until_s = 0.0
 
     def note_wait(self, began_s: float, now_s: float) -> None:

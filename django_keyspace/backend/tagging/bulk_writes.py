@@ -54,7 +54,7 @@ class BulkWriteWatcher(StatementWatcher):
         """Look at the models again before the next statement."""
         self._scan = None
 
-    def _inspect(self, sql: str) -> Collection[str]:
+    def _inspect(self, sql: str, connection: Any) -> Collection[str]:
         scan = self._scan
         if scan is None or self._excluded_count != len(excluded_fields):
             scan = self._build_scan()
@@ -62,16 +62,27 @@ class BulkWriteWatcher(StatementWatcher):
         if not names:
             return ()
         frames = list(_orm_frames())
-        if _sends_signals(frames):
-            return ()
         query = getattr(frames[0].f_locals.get("self"), "query", None) if frames else None
+        if query is None:
+            return names
+        # Other models may have the same table. Neither the signals nor the keys of the query's model name their objects.
+        other_names = names - self._names_of_rows(query.model)
+        if other_names == names:
+            return names
+        if _sends_signals(frames):
+            return other_names
         # A row of a through model changes the objects that it joins, and the statement does not name those.
-        if query is not None and not self._relations.is_through(query.model):
+        if not self._relations.is_through(query.model):
             if _INSERT.match(sql) and not _OVERWRITES.search(sql):
-                return class_names(query.model)
+                return other_names.union(class_names(query.model))
             if (pks := _updated_pks(query)) is not None:
-                return row_names(query.model, pks)
+                return other_names | row_names(query.model, pks)
         return names
+
+    def _names_of_rows(self, model: Any) -> frozenset[str]:
+        """Return the class tags and bulk tags that a write of unknown rows of a model invalidates."""
+        class_tags = self._relations.end_tags(model) | set(class_names(model) if is_registered(model) else ())
+        return frozenset({*class_tags, *map(bulk_name, class_tags)})
 
     def _build_scan(self) -> Callable[[str], Access]:
         self._excluded_count = len(excluded_fields)
@@ -79,8 +90,7 @@ class BulkWriteWatcher(StatementWatcher):
         for model in self._models():
             concrete_model = lineage(model)[0]
             meta = concrete_model._meta
-            class_tags = self._relations.end_tags(model) | set(class_names(model) if is_registered(model) else ())
-            names = frozenset({*class_tags, *map(bulk_name, class_tags)})
+            names = self._names_of_rows(model)
             columns = frozenset(
                 plain_name(field.column)
                 for field in meta.local_concrete_fields
@@ -142,6 +152,8 @@ def _updated_pks(query: Any) -> list[object] | None:
             continue
         if condition.rhs_is_direct_value():
             pks = list(condition.rhs) if isinstance(condition, In) else [condition.rhs]
-            if len(pks) <= _NAMED_OBJECTS_MAX and not any(hasattr(pk, "as_sql") for pk in pks):
+            # Text may match a key that is spelled differently, since a collation can ignore case, accents and spaces.
+            is_exact = not any(hasattr(pk, "as_sql") or isinstance(pk, str) for pk in pks)
+            if is_exact and len(pks) <= _NAMED_OBJECTS_MAX:
                 return pks
     return None

@@ -57,6 +57,35 @@ def connect_first(signal: Signal, receiver: Callable[..., None], sender: type) -
     signal.connect(receiver, sender, dispatch_uid=uid)
 
 
+def require_concrete(model: object) -> None:
+    """Raise ``InvalidArgument`` unless an argument of ``register()`` is a concrete model class."""
+    meta = getattr(model, "_meta", None)
+    if not isinstance(model, type) or meta is None or getattr(meta, "abstract", False):
+        raise InvalidArgument(f"tags.register() takes concrete model classes, not {shown(model, 80)}.")
+
+
+def named_fields(models: Iterable[Any], names: object) -> set[tuple[str, str]]:
+    """Return the fields that the ``exclude`` of ``register()`` names, in the form of ``excluded_fields``.
+
+    Raises:
+        InvalidArgument: none of the models has a field of such a name.
+    """
+    if isinstance(names, str) or not isinstance(names, Iterable):
+        names = () if names is None else [names]
+    fields = [field for model in models for field in model._meta.concrete_fields]
+    excluded: set[tuple[str, str]] = set()
+    for name in names:
+        matches = [field for field in fields if name in (field.name, field.attname)]
+        if not matches:
+            choices = ", ".join(sorted({field.name for field in fields}))
+            raise InvalidArgument(
+                f"tags.register() finds no field {shown(name, 80)} to exclude. Choices are: {choices}."
+            )
+        # An inherited field belongs to the parent, whose table has its column.
+        excluded.update((field.model._meta.label_lower, field.name) for field in matches)
+    return excluded
+
+
 class Registry:
     """Watches the registered models, and those that can change their objects.
 
@@ -76,19 +105,12 @@ class Registry:
         self._bulk_writes = BulkWriteWatcher(changed, self._relations, self._models_with_tags)
 
     def add(self, model: Any) -> None:
-        """Register a model.
-
-        Raises:
-            InvalidArgument: the argument is not a concrete model class.
-        """
-        meta = getattr(model, "_meta", None)
-        if not isinstance(model, type) or meta is None or getattr(meta, "abstract", False):
-            raise InvalidArgument(f"tags.register() takes concrete model classes, not {shown(model, 80)}.")
+        """Register a concrete model."""
         registered_tags.update(class_names(model))
         if not is_key_value_model(model):
             # Any model may have a relation to this one, so inspect those that exist and those that are defined later.
             signals.class_prepared.connect(self._class_prepared)
-            for app_models in list(meta.apps.all_models.values()):
+            for app_models in list(model._meta.apps.all_models.values()):
                 for other_model in list(app_models.values()):
                     self._class_prepared(other_model)
             self._connect_all([*class_names(model), *self._relations.follow_all()])

@@ -40,7 +40,7 @@ class StatementWatcher:
         if self not in connection.execute_wrappers:
             connection.execute_wrappers.insert(0, self)  # an open execute_wrapper() block will pop the last one
 
-    def _inspect(self, sql: str) -> Collection[str]:
+    def _inspect(self, sql: str, connection: Any) -> Collection[str]:
         """Look at a statement that is about to run, and return the tags that it changes."""
         raise NotImplementedError
 
@@ -48,7 +48,7 @@ class StatementWatcher:
         """Run a statement, and invalidate the tags that it changes."""
         connection = context["connection"]
         text = sql if type(sql) is str else _text_of(sql, connection)
-        writes = self._inspect(text)
+        writes = self._inspect(text, connection)
         if not writes:
             return execute(sql, params, many, context)
         try:

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 tracked_tags: Final[set[str]] = set()
 """The class tags of all tracked models."""
 excluded_fields: Final[set[tuple[str, str]]] = set()
-"""The fields that ``track()`` has excluded, each by its model's class tag and its name."""
+"""The fields that ``track()`` or ``register()`` has excluded, each by its model's class tag and its name."""
 
 _QUOTED: Final = r'"[^"]*"|`[^`]*`'
 _NAME: Final = rf"(?:{_QUOTED}|[\w$]+)"

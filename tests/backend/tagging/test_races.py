@@ -14,6 +14,7 @@ import django
 import pytest
 
 from django_keyspace.backend import KeyspaceCache
+from django_keyspace.backend.methods.tagger import depends_on
 from django_keyspace.backend.tagging import computations, tag_store
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.testing import running_cluster, running_node
@@ -38,7 +39,7 @@ def read(location: str, shared: Any, options: dict[str, Any], checks_start: bool
     def fragment() -> int:
         row = shared[0]
         time.sleep(4 * unit_s)
-        computations.depends_on("row")
+        depends_on("row")
         return row
 
     while not shared[4]:

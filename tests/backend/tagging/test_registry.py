@@ -20,6 +20,8 @@ from django.test.utils import CaptureQueriesContext, isolate_apps
 
 from django_keyspace import kv, tags
 from django_keyspace.backend.tagging.names import is_registered, names_of
+from django_keyspace.backend.tagging.tables import excluded_fields
+from django_keyspace.exceptions import InvalidArgument
 
 pytestmark = pytest.mark.django_db
 APP = "django_keyspace"
@@ -453,3 +455,45 @@ def test_relations_between_models_with_composite_keys_and_raw_saves(create_table
         check(change, drops=[ours], keeps=[other])
     ours.goods.add(*goods)
     check(good.objects.all().delete, drops=[ours], keeps=[other])
+
+
+def test_excluded_fields_of_a_registered_model(create_tables: Any, request: Any) -> None:
+    request.addfinalizer(excluded_fields.clear)
+    with isolate_apps(APP):
+        volume = model("Volume", price=models.IntegerField(default=3), views=models.IntegerField(default=0))
+        atlas = model("Atlas", volume)
+    create_tables(volume, atlas)
+    with pytest.raises(InvalidArgument, match=r"no field 'view' .* id, price, views"):
+        tags.register(atlas, exclude=["price", "view"])
+    assert not is_registered(atlas) and not excluded_fields
+    tags.register(atlas, exclude="views")
+    obj = atlas.objects.create()
+    check(lambda: atlas.objects.update(views=models.F("views") + 1), drops=[], keeps=[obj, atlas])
+    check(lambda: atlas.objects.update(views=1, price=4), drops=[obj, atlas], keeps=[])
+    check(lambda: obj.save(update_fields=["views"]), drops=[obj, atlas], keeps=[])
+
+
+@pytest.mark.parametrize("is_twin_registered", [False, True])
+def test_a_write_through_another_model_of_the_table_invalidates_all_objects(
+    create_tables: Any, is_twin_registered: bool
+) -> None:
+    with isolate_apps(APP):
+        tariff = model(f"Tariff{is_twin_registered}", price=models.IntegerField(default=3))
+        options = {"managed": False, "db_table": tariff._meta.db_table}
+        twin = model(f"Twin{is_twin_registered}", models.Model, options, price=models.IntegerField(default=3))
+    create_tables(tariff)
+    tags.register(tariff, *[twin] * is_twin_registered)
+    obj = tariff.objects.create(pk=1)
+    for write in (partial(twin.objects.filter(pk=1).update, price=4), twin(pk=1, price=5).save, twin(pk=1).delete):
+        check(write, drops=[obj, tariff], keeps=["prices"])
+    check(twin.objects.create, drops=[tariff], keeps=["prices"])
+
+
+def test_an_update_by_a_text_key_invalidates_its_other_spellings(create_tables: Any) -> None:
+    with isolate_apps(APP):
+        code = models.CharField(primary_key=True, max_length=9, db_collation="NOCASE")
+        coupon = model("Coupon", code=code, left=models.IntegerField(default=5))
+    create_tables(coupon)
+    tags.register(coupon)
+    spring = coupon.objects.create(code="SPRING")
+    check(lambda: coupon.objects.filter(pk="spring").update(left=4), drops=[spring], keeps=["prices"])

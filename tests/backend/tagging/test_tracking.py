@@ -14,6 +14,7 @@ from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from asgiref.sync import async_to_sync
@@ -21,11 +22,16 @@ from django.apps import apps
 from django.contrib.contenttypes.models import ContentType
 from django.contrib.sessions.models import Session
 from django.core.cache import cache, caches
-from django.db import connection, connections, models
+from django.core.signals import request_finished, request_started
+from django.db import OperationalError, connection, connections, models
 from django.db.backends.signals import connection_created
 from django.db.models.signals import class_prepared
+from django.db.utils import ConnectionHandler
+from django.http import HttpResponse
 from django.template import Context, Template
-from django.test.utils import isolate_apps
+from django.test import RequestFactory
+from django.test.utils import CaptureQueriesContext, isolate_apps
+from django.views.decorators.cache import cache_page
 
 from django_keyspace import kv, tags
 from django_keyspace.backend.per_request import serving
@@ -33,8 +39,10 @@ from django_keyspace.backend.tagging import middleware_order
 from django_keyspace.backend.tagging.key_value_models import model_defined
 from django_keyspace.backend.tagging.tables import excluded_fields, tracked_tags
 from django_keyspace.backend.tagging.tracking import Tracker
+from django_keyspace.backend.tagging.views import Views
 from django_keyspace.checks.tags import check_tag_middleware, check_tracked_aliases
 from django_keyspace.exceptions import ConfigurationError, InvalidArgument, NotANumber
+from tests.support.postgresql import running_postgresql
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -110,6 +118,30 @@ def test_no_page_is_cached_outside_the_middleware(
     with pytest.raises(ConfigurationError, match="TagMiddleware' first"):
         cache.set(key, "of a site")
     assert cache.set("plain", 1)
+
+
+@pytest.mark.parametrize("source", ["{{ declare }}", "{% load keyspace %}{% depends_on 'prices' %}"])
+@pytest.mark.parametrize("middleware", [[], [UPDATE_CACHE, "django_keyspace.tags.TagMiddleware"]])
+def test_a_page_that_declares_tags_is_not_cached_outside_the_middleware(
+    source: str, middleware: list[str], settings: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    settings.MIDDLEWARE = middleware
+    monkeypatch.setattr(middleware_order, "are_settings_overridden", lambda: False)
+
+    @cache_page(60)
+    def page(request: Any, text: str) -> HttpResponse:
+        return HttpResponse(Template(text).render(Context({"declare": partial(tags.depends_on, "prices")})))
+
+    def visit(path: str, text: str) -> str:
+        request_started.send(None)
+        try:
+            return page(RequestFactory().get(path), text).text
+        finally:
+            request_finished.send(None)
+
+    with pytest.raises(ConfigurationError, match="TagMiddleware' first"):
+        visit("/price", source)
+    assert [visit("/about", text) for text in ("old", "new")] == ["old", "old"]
 
 
 class Racer(kv.Model):
@@ -258,6 +290,57 @@ def test_excluded_fields(shop: Any) -> None:
     assert not drops(ware.labels.count, ware.labels.create)
     assert not drops(ContentType.objects.count, lambda: ContentType.objects.filter(pk=0).update(model=""))
     assert drops(count, lambda: shop.Ware.objects.update(views=1, price=4))
+
+
+def test_tracking_spares_a_field_that_register_excludes(shop: Any) -> None:
+    tags.track(shop.Rack, Racer)
+    assert drops(shop.Rack.objects.count, lambda: shop.Rack.objects.update(field=1))
+    with patch.object(tags._registry, "add"):  # a registration would outlast the test
+        tags.register(shop.Rack, Racer, exclude=["field", "views"])
+    assert not drops(shop.Rack.objects.count, lambda: shop.Rack.objects.update(field=2))
+    racer = Racer.objects.create(name="ada")
+    assert not drops(Racer.objects.count, lambda: racer.incr("views"))
+    calls = iter(range(9))
+    memoized = cache.memoize(prefix="rank")(lambda racer: next(calls))
+    assert [memoized(Racer(name="ada", **values)) for values in ({}, {"views": 1}, {"score": 1})] == [0, 0, 1]
+
+
+@pytest.mark.parametrize(
+    ("kind", "is_excluded", "follows"), [("VIEW", False, True), ("VIEW", True, False), ("TABLE", False, False)]
+)
+def test_an_sql_view_depends_on_every_tracked_table(shop: Any, kind: str, is_excluded: bool, follows: bool) -> None:
+    with isolate_apps("django_keyspace"):
+
+        class Report(models.Model):
+            class Meta:
+                app_label, db_table, managed = "django_keyspace", "report", False
+
+    tags.track(shop.Ware, Report, exclude=[Report] * is_excluded)
+    with pytest.raises(OperationalError):  # as before a migration
+        cache.get_or_set("value", Report.objects.count)
+    connection.cursor().execute(f"CREATE {kind} report AS SELECT id FROM {shop.Ware._meta.db_table}")
+    try:
+        with CaptureQueriesContext(connection) as queries:
+            cache.get_or_set("value", Report.objects.count)
+        assert len(queries) == 1
+        assert drops(Report.objects.count, shop.Ware.objects.create) is follows
+        assert not drops(Report.objects.count, shop.Rack.objects.create)
+    finally:
+        connection.cursor().execute(f"DROP {kind} report")
+
+
+@pytest.mark.slow
+def test_views_are_recognized_on_postgresql(django_db_blocker: Any) -> None:
+    with running_postgresql() as port, django_db_blocker.unblock():
+        entry = {"ENGINE": "django.db.backends.postgresql", "HOST": "127.0.0.1", "PORT": port}
+        handler = ConnectionHandler({"default": entry | {"NAME": "postgres", "USER": "postgres"}})
+        with closing(handler["default"]) as database, database.cursor() as cursor:
+            cursor.execute("CREATE SCHEMA reports; CREATE TABLE plain (id integer)")
+            for name in ("VIEW sales", 'VIEW "Totals"', "VIEW reports.daily", "MATERIALIZED VIEW frozen"):
+                cursor.execute(f"CREATE {name} AS SELECT id FROM plain")
+            tables = ["sales", "Totals", '"reports"."daily"', 'reports"."daily', "plain", "frozen", "missing"]
+            views = Views()
+            assert [table for table in tables if views.is_view(database, table)] == tables[:4]
 
 
 def test_a_delete_reaches_tables_whose_cascade_is_left_to_the_database(shop: Any) -> None:

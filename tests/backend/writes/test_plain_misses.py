@@ -11,6 +11,7 @@ import pytest
 from django.utils.safestring import mark_safe
 
 from django_keyspace.backend import KeyspaceCache
+from django_keyspace.backend.methods.tagger import depends_on
 from django_keyspace.backend.tagging import computations
 from django_keyspace.exceptions import KeyspaceError, NoConnection
 from tests.support.aliases import alias_params
@@ -38,7 +39,7 @@ class Lazy:
     """Like a queryset, it reads its data when it is pickled."""
 
     def __reduce__(self) -> Any:
-        computations.depends_on("prices")
+        depends_on("prices")
         return list, ([3],)
 
 
@@ -148,7 +149,7 @@ def test_an_outage(location: str, on_error: str) -> None:
     assert seen.is_the_default is (on_error == "miss")
 
 
-@pytest.mark.parametrize("compute", [lambda cache: computations.depends_on("prices"), lambda cache: Lazy()])
+@pytest.mark.parametrize("compute", [lambda cache: depends_on("prices"), lambda cache: Lazy()])
 def test_the_first_tag_of_a_process_keeps_the_value_out(location: str, compute: Compute) -> None:
     """Nobody has read the invalidation log, so the value may be outdated already."""
     fast = KeyspaceCache(location, {})
