@@ -22,7 +22,7 @@ from django_keyspace.backend.aliases import keyspace_aliases
 from django_keyspace.dashboard.charts import Chart, fill, hit_ratio, polylines
 from django_keyspace.dashboard.masking import display
 from django_keyspace.exceptions import KeyspaceError
-from django_keyspace.kv.persistence.key_labels import model_key_label
+from django_keyspace.kv.upkeep.key_labels import model_key_label
 from django_keyspace.store.stats import fill_history
 from django_keyspace.store.stats.slow_calls import KEY_BYTES_KEPT
 from django_keyspace.tools.cluster.diagnosis import lag_of

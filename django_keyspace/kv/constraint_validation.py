@@ -8,17 +8,17 @@ from typing import TYPE_CHECKING, Any
 from django.core.exceptions import NON_FIELD_ERRORS, ValidationError
 
 from django_keyspace.exceptions import InvalidArgument
+from django_keyspace.kv.access.transaction import transaction_on
 from django_keyspace.kv.constraints import Constraint
 from django_keyspace.kv.expressions import is_expression
 from django_keyspace.kv.queryset import QuerySet
-from django_keyspace.kv.transactions.transaction import transaction_on
 from django_keyspace.operations.steps import Steps
 from django_keyspace.store.records.record import payload_of
 
 if TYPE_CHECKING:
+    from django_keyspace.kv.access.storage import Storage
     from django_keyspace.kv.meta_options import Options
     from django_keyspace.kv.model import Model
-    from django_keyspace.kv.persistence.storage import Storage
 
 
 def validate_constraints(obj: Model, excluded: Collection[str]) -> None:

@@ -22,7 +22,7 @@ from django_keyspace.exceptions import ConfigurationError, InvalidArgument
 from django_keyspace.kv.aggregates import Reduction
 from django_keyspace.kv.errors import CheckViolation
 from django_keyspace.kv.fields import FieldPlan
-from django_keyspace.kv.persistence.key_layout import Index
+from django_keyspace.kv.key_layout import Index
 from django_keyspace.kv.queries import functions
 from django_keyspace.kv.queries.limits import resolved
 from django_keyspace.kv.queries.resolver import Resolver

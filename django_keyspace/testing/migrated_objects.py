@@ -24,7 +24,7 @@ from django_keyspace.store.records.record import payload_of
 from django_keyspace.testing.rollback import Records, dump_objects, kept, load_objects
 
 TABLE: Final = "keyspace_test_objects"
-# How keys begin: see kv/persistence/key_layout.py. The other counter is that of fencing tokens.
+# How keys begin: see kv/key_layout.py. The other counter is that of fencing tokens.
 _COUNTERS: Final = (b"s", b"t")
 _SCHEMA: Final = b"m"
 _OBJECT: Final = b"r"

@@ -36,7 +36,7 @@ def settings_of(place: Place) -> dict[str, Any]:
 @pytest.fixture
 def no_waiting_for_readers(monkeypatch: pytest.MonkeyPatch) -> None:
     """Readers trust no field record, so ``keyspace_reindex`` need not wait for them."""
-    monkeypatch.setattr("django_keyspace.kv.persistence.index_status.TRUSTED_S", 0)
+    monkeypatch.setattr("django_keyspace.kv.schema.index_status.TRUSTED_S", 0)
 
 
 @pytest.fixture

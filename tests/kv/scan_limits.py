@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from django_keyspace.exceptions import ValueTooLarge
-from django_keyspace.kv.queries import cursor, groups, matches, paged_reader, scans, slice_scan, slices
+from django_keyspace.kv.reads import cursor, groups, matches, paged_reader, scans, slice_scan, slices
 from django_keyspace.operations import scan_walker, scanner, unwrap
 
 SMALL_LIMITS = {

@@ -17,9 +17,9 @@ from django.core.management import CommandError, call_command
 from django.db import models as f
 
 from django_keyspace import kv
-from django_keyspace.kv.field_checks import field_problem
 from django_keyspace.kv.fields import FieldPlan
-from django_keyspace.kv.persistence import key_migration
+from django_keyspace.kv.integration.field_checks import field_problem
+from django_keyspace.kv.upkeep import key_migration
 from tests.kv.changed_classes import define, erase, records, run
 
 pytestmark = pytest.mark.usefixtures("embedded_alias")
@@ -234,7 +234,7 @@ def old_keys(hook: str, convert: Any, *keys: str, load: Any = None) -> Any:
 
 @pytest.mark.parametrize("convert", [str.lower, lambda text: f"#{text.lower()}"], ids=["normalizing", "irreversible"])
 def test_old_keys_that_a_hook_would_change_are_not_duplicated(convert: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("django_keyspace.kv.persistence.storage.PAGE_ROWS", 1)
+    monkeypatch.setattr("django_keyspace.kv.access.storage.PAGE_ROWS", 1)
     model, moves = old_keys("get_db_prep_value", convert, "1", "Ada", "Bo"), [key_migration._move] * 2
     with pytest.raises(kv.ModelChanged, match="keyspace_reindex"):
         model(x="Ada").save()

@@ -19,9 +19,11 @@ from django.db.models.signals import post_init, pre_init
 
 from django_keyspace import kv
 from django_keyspace._platform import IS_WINDOWS
+from django_keyspace.kv import key_layout
 from django_keyspace.kv.aggregates import Accumulator
-from django_keyspace.kv.persistence import bulk_writes, key_layout
-from django_keyspace.kv.queries import batches, functions, groups, periods, query
+from django_keyspace.kv.queries import functions, query
+from django_keyspace.kv.reads import batches, groups, periods
+from django_keyspace.kv.writes import bulk_writes
 from django_keyspace.store.records.record import HEADER_BYTES
 from tests.kv.changed_classes import define, erase
 from tests.support.outcomes import outcome

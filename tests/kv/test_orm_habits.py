@@ -22,7 +22,7 @@ from django.template import Context, Engine
 from django_keyspace import kv
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.exceptions import ConfigurationError, NoSpace
-from django_keyspace.kv import checks
+from django_keyspace.kv.integration import checks
 from tests.kv import samples
 from tests.kv.samples import Note, Person, people
 from tests.support.waiting import await_condition

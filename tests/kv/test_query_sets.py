@@ -18,7 +18,7 @@ from django.db import models as f
 from django.test import override_settings
 
 from django_keyspace import kv
-from django_keyspace.kv.persistence.indexed_writes import ENTRY_TAG
+from django_keyspace.kv.writes.indexed_writes import ENTRY_TAG
 from tests.contract.engines import Place
 from tests.kv.conftest import settings_of
 from tests.kv.samples import DAY, FIRST, Note, Person, people

@@ -1,6 +1,6 @@
 """Defers invalidations until the database transaction that caused them commits.
 
-All access to Django's undocumented state of transactions is here, also that of ``kv/persistence/rollbacks.py``.
+All access to Django's undocumented state of transactions is here, also that of ``kv/access/rollbacks.py``.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""Answers query sets: resolves names, plans the reads, and evaluates expressions."""
+"""What a query means: resolves names and expressions into terms, and evaluates them. ``reads/`` runs it."""

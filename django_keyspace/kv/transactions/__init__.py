@@ -1,1 +1,1 @@
-"""``kv.atomic()``: optimistic transactions, which collect their reads and writes in memory and commit with one call."""
+"""``kv.atomic()``: opens a transaction (``access/transaction.py``), and commits it with one call."""

@@ -21,12 +21,12 @@ from django_keyspace.backend.direct_writes import TransactionGuard, is_guarded
 from django_keyspace.backend.sync_async.shielding import call_in_thread, run_to_completion
 from django_keyspace.client.timers import asleep
 from django_keyspace.exceptions import InvalidArgument, NotSupported, UnknownOutcome
+from django_keyspace.kv.access.rollbacks import warn_on_rollback
+from django_keyspace.kv.access.transaction import Transaction, open_transaction
 from django_keyspace.kv.errors import CheckViolation, Conflict, ConstraintViolation, DuplicateValue
-from django_keyspace.kv.persistence.indexed_writes import limited_attempts, pause_after_loss_s
-from django_keyspace.kv.persistence.rollbacks import warn_on_rollback
 from django_keyspace.kv.transactions.commit import Commit
 from django_keyspace.kv.transactions.key_calls import KeyCalls
-from django_keyspace.kv.transactions.transaction import Transaction, open_transaction
+from django_keyspace.kv.writes.indexed_writes import limited_attempts, pause_after_loss_s
 from django_keyspace.operations import MODELS_BASE
 
 logger = logging.getLogger("django_keyspace.kv")

@@ -10,7 +10,7 @@ from django_keyspace.backend.batch import Atomic, Reply
 from django_keyspace.backend.cache import KeyspaceCache
 from django_keyspace.backend.writes.destructive_reads import has_pops
 from django_keyspace.exceptions import NotSupported
-from django_keyspace.kv.transactions.transaction import Transaction
+from django_keyspace.kv.access.transaction import Transaction
 from django_keyspace.operations import Call
 from django_keyspace.operations.steps import Steps
 

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from django.core.management.base import CommandError
 
-from django_keyspace.kv.persistence.key_labels import model_key_label
+from django_keyspace.kv.upkeep.key_labels import model_key_label
 from django_keyspace.management.base import KeyspaceCommand, Options
 from django_keyspace.store.stats.slow_calls import SLOW_S
 from django_keyspace.tools.output.tables import plain, table

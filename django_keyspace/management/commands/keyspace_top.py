@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from django.core.management.base import CommandError
 
-from django_keyspace.kv.persistence.key_labels import model_key_label
+from django_keyspace.kv.upkeep.key_labels import model_key_label
 from django_keyspace.management.base import KeyspaceCommand, Options
 from django_keyspace.tools.output.tables import plain, size, table
 from django_keyspace.tools.targets import add_target_arguments, target_from

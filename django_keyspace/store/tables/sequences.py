@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 BLOCK_IDS: Final = 1000
 _PREFIX: Final = b"s"
-"""How the key of a sequence begins in a database of models: see ``kv/persistence/key_layout.py``."""
+"""How the key of a sequence begins in a database of models: see ``kv/key_layout.py``."""
 _INTEGER: Final = int(ValueType.INTEGER)
 
 

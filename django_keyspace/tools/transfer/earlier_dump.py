@@ -21,8 +21,8 @@ from typing import Any, Final
 from django.core.management.base import CommandError
 
 from django_keyspace.exceptions import KeyspaceError
-from django_keyspace.kv.dump import origin_of
-from django_keyspace.kv.persistence.storage import Storage, storage_of
+from django_keyspace.kv.access.storage import Storage, storage_of
+from django_keyspace.kv.upkeep.dump import origin_of
 from django_keyspace.tools.cluster.node_client import ask_all
 from django_keyspace.tools.targets import target_from
 from django_keyspace.tools.transfer.model_loading import entries_of

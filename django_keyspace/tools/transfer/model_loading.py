@@ -14,8 +14,8 @@ from typing import Any, BinaryIO, Final, NamedTuple
 
 from django_keyspace.exceptions import InvalidArgument, KeyspaceError
 from django_keyspace.kv import signals
-from django_keyspace.kv.dump import EXPIRED, KEPT, LOADED, Dumped, any_is_stored, read_object, store
-from django_keyspace.kv.persistence import bulk_writes
+from django_keyspace.kv.upkeep.dump import EXPIRED, KEPT, LOADED, Dumped, any_is_stored, read_object, store
+from django_keyspace.kv.writes import bulk_writes
 from django_keyspace.tools.transfer.compressed_files import COMPRESSED_STARTS
 
 BLOCK_OBJECTS: Final = 500

@@ -1,6 +1,6 @@
 """Copies the objects of key-value models between stores, keeping indexes, unique values and ids consistent.
 
-It works from the stored keys (``kv/persistence/key_layout.py``), so it needs no model classes. A key begins with a byte
+It works from the stored keys (``kv/key_layout.py``), so it needs no model classes. A key begins with a byte
 for its kind, such as ``OBJECT``, then the model's prefix and a zero byte. An *entry* is a key of an index or of a
 unique value, and its payload is the primary key of its object. An *orphan* is an object's entries without the object. A
 model's *schema record* says which of its indexes are complete.
@@ -21,7 +21,7 @@ import msgpack
 
 from django_keyspace.backend.locks import TOKEN_COUNTER
 from django_keyspace.exceptions import error_from_code
-from django_keyspace.kv.persistence.index_status import BUILDING, READY
+from django_keyspace.kv.schema.index_status import BUILDING, READY
 from django_keyspace.operations import Call
 from django_keyspace.operations.ordered_encoding import read_ordered
 from django_keyspace.operations.range_scans import RangeCount, first_key_call

@@ -1,1 +1,1 @@
-"""Tests of how queries are planned and answered."""
+"""Tests of what expressions and lookups mean."""

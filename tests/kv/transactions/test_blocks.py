@@ -265,7 +265,7 @@ def test_no_tagged_value_shows_a_repeated_read(define: Define) -> None:
 def test_only_a_committed_block_warns_of_an_sql_rollback(
     transactional_db: None, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("django_keyspace.kv.persistence.rollbacks.sandboxes", [])
+    monkeypatch.setattr("django_keyspace.kv.access.rollbacks.sandboxes", [])
     caplog.set_level(logging.WARNING, "django_keyspace.kv")
     with pytest.raises(Abort), transaction.atomic(), kv.atomic():
         tickets.create(pk=1)

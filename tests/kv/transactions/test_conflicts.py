@@ -13,7 +13,7 @@ from django.db.models import Count, F, Max, Q, Sum
 
 from django_keyspace import kv
 from django_keyspace.exceptions import ConditionFailed, InvalidArgument, NotSupported
-from django_keyspace.kv.transactions import view
+from django_keyspace.kv.access import view
 from django_keyspace.store.writes.key_limit import STORED_KEY_BYTES_MAX
 from tests.kv.transactions.shop import Receipt, Stock, Ticket, discarded, outside, receiving
 from tests.support.waiting import await_condition
@@ -267,8 +267,8 @@ def test_a_value_that_a_rival_takes_after_the_search_for_it_is_a_conflict() -> N
 
 def test_retries_end(monkeypatch: pytest.MonkeyPatch) -> None:
     times_s = iter(range(0, 10**9, 1000))
-    monkeypatch.setattr("django_keyspace.kv.persistence.indexed_writes.steady_s", lambda: next(times_s))
-    monkeypatch.setattr("django_keyspace.kv.persistence.indexed_writes._ATTEMPTS_MIN", 2)
+    monkeypatch.setattr("django_keyspace.kv.writes.indexed_writes.steady_s", lambda: next(times_s))
+    monkeypatch.setattr("django_keyspace.kv.writes.indexed_writes._ATTEMPTS_MIN", 2)
 
     @kv.atomic(retry=True)
     def always_loses() -> None:

@@ -14,7 +14,7 @@ from unittest.mock import patch
 import pytest
 
 from django_keyspace.exceptions import NoConnection
-from django_keyspace.kv.persistence.storage import Storage
+from django_keyspace.kv.access.storage import Storage
 from django_keyspace.testing import running_cluster, running_node
 from django_keyspace.tools.transfer.model_loading import Loader
 from tests.kv.samples import Note, Person

@@ -1,0 +1,293 @@
+"""The state of an open ``kv.atomic()`` block, and the context variable through which saves and queries find it.
+
+Whatever a block changes in memory has an entry in its *undo log*: pending writes, calls on keys, signals, callbacks and
+the state of objects. A savepoint is a position in that log. Reads are never undone, since the code after a failed inner
+block may rely on what that block has seen.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeVar
+
+from django.core.cache import caches
+
+from django_keyspace.backend.direct_writes import is_guarded, write_guards
+from django_keyspace.backend.sync_async.shielding import call_in_thread
+from django_keyspace.backend.tagging import computations
+from django_keyspace.backend.tagging.transactions import Invalidate, ObjectTransaction, watch
+from django_keyspace.exceptions import InvalidArgument, NotSupported, UnknownOutcome
+from django_keyspace.kv.access.object_states import ObjectStates
+from django_keyspace.kv.access.view import View
+from django_keyspace.operations import Call
+from django_keyspace.operations.steps import Steps
+
+if TYPE_CHECKING:
+    from django_keyspace.kv.access.storage import Storage
+    from django_keyspace.kv.schema.index_status import IndexState
+
+T = TypeVar("T")
+
+
+class Announcement(Protocol):
+    """What follows a write once it is committed, such as its signal. ``error`` is given if it may have been."""
+
+    def announce(self, error: UnknownOutcome | None = None) -> None: ...
+
+    async def aannounce(self, error: UnknownOutcome | None = None) -> None: ...
+
+
+class PlannedSchema(NamedTuple):
+    """The schema by which a model's writes were planned.
+
+    Attributes:
+        stored_names: the names under which its fields were packed.
+    """
+
+    state: IndexState
+    stored_names: list[str]
+
+
+@dataclass(eq=False, slots=True)
+class Savepoint:
+    """One level of nested blocks. The outermost has no parent."""
+
+    transaction: Transaction
+    parent: Savepoint | None
+    undo_position: int
+    is_open: bool = True
+
+    def encloses(self, other: Savepoint | None) -> bool:
+        """Return whether another level is this one, or lies inside it."""
+        while other is not None and other is not self:
+            other = other.parent
+        return other is self
+
+
+_innermost: Final[ContextVar[Savepoint | None]] = ContextVar("django_keyspace_transaction", default=None)
+
+
+def open_transaction() -> Transaction | None:
+    """Return the transaction of the caller's block, or None."""
+    savepoint = _innermost.get()
+    if savepoint is None:
+        return None
+    transaction = savepoint.transaction
+    # Tasks and forked children inherit the variable. A task that is still in an inner block must not write on its own.
+    is_inside = transaction.is_open or savepoint.is_open
+    return transaction if is_inside and transaction.process_id == os.getpid() else None
+
+
+def transaction_on(alias: str) -> Transaction | None:
+    """Return the transaction that the reads of an alias belong to, or None."""
+    transaction = open_transaction()
+    return transaction if transaction is not None and transaction.alias == alias else None
+
+
+def transaction_for_write(storage: Storage) -> Transaction | None:
+    """Return the transaction that a write joins, or None. Raises NotSupported if the write would escape a block."""
+    transaction = open_transaction()
+    if transaction is not None and transaction.alias != storage.alias:
+        raise NotSupported(
+            f"{storage.meta.label} would be written to {storage.alias!r} inside kv.atomic(using={transaction.alias!r}), "
+            "and would not be part of that block. Give the block that alias, or write the object after it."
+        )
+    if transaction is None and write_guards() and is_guarded(caches[storage.alias]):
+        raise NotSupported(
+            f"{storage.meta.label} would be written inside cache.atomic(), and would not be part of that block. "
+            f"Use kv.atomic(using={storage.alias!r}), which takes both objects and keys."
+        )
+    return transaction
+
+
+def planned_schema(storage: Storage, state: IndexState) -> PlannedSchema:
+    """Return the schema by which this process would plan a write now."""
+    stored_names = storage.schema.fields.as_stored(dict.fromkeys(storage.meta.plans))
+    return PlannedSchema(state, list(stored_names))
+
+
+class Transaction:
+    """Everything that an outermost block and its inner blocks have read and written.
+
+    Arguments:
+        database: the number of the alias's sub-store for models.
+        is_repeated: whether the block's function runs again after a conflict.
+
+    Attributes:
+        schemas: the written models, each with the schema of its first write.
+        queried_indexes: the names of the indexes that queries have read, by model.
+        announcements, callbacks: what follows the commit, in this order.
+        lock: the block's tasks may run in several threads.
+    """
+
+    def __init__(self, alias: str, database: int, is_repeated: bool) -> None:
+        self.alias = alias
+        self.process_id = os.getpid()
+        self.is_open = True
+        self.is_committed = False
+        self.view = View(database)
+        self.objects = ObjectStates(self.on_rollback, is_repeated)
+        self.schemas: dict[Storage, PlannedSchema] = {}
+        self.queried_indexes: defaultdict[Storage, set[str]] = defaultdict(set)
+        self.announcements: list[Announcement] = []
+        self.callbacks: list[Callable[[], object]] = []
+        self.lock = threading.RLock()
+        self._undo_log: list[tuple[Savepoint | None, Callable[[], object]]] = []
+        self._open_inner_blocks = 0
+        self._has_lost_writes = False
+        self._uncommitted = _UncommittedData(self)
+        self._outermost = Savepoint(self, None, 0)
+
+    # ------------------------------------------------------------------------------------------- blocks
+
+    def begin(self) -> None:
+        """Make the saves and queries of this context join the transaction."""
+        watch(self._uncommitted)
+        _innermost.set(self._outermost)
+
+    def close(self) -> None:
+        """End the outermost block. The transaction takes no more writes, and has to be committed or rolled back."""
+        with self.lock:
+            self.is_open = self._outermost.is_open = False
+        _innermost.set(None)
+
+    def refuse_overlapping_tasks(self) -> None:
+        """Raise InvalidArgument if the pending writes are not those of whole inner blocks."""
+        if self._has_lost_writes or self._open_inner_blocks:
+            raise InvalidArgument(
+                "An inner kv.atomic() block has failed while another task was writing, or is still open in another task. "
+                "Nothing was written. Await inner blocks one after the other."
+            )
+
+    @contextmanager
+    def savepoint(self) -> Iterator[None]:
+        """Run an inner block, and undo its changes if it raises."""
+        with self.lock:
+            self.require_open()
+            savepoint = Savepoint(self, _innermost.get(), len(self._undo_log))
+            self._open_inner_blocks += 1
+        _innermost.set(savepoint)
+        try:
+            yield
+            self.require_open()
+        except BaseException:
+            self.roll_back(savepoint)
+            raise
+        finally:
+            with self.lock:
+                self._open_inner_blocks -= 1
+            savepoint.is_open = False
+            _innermost.set(savepoint.parent)
+
+    def roll_back(self, savepoint: Savepoint | None = None) -> None:
+        """Undo the changes since a savepoint, or all."""
+        savepoint = savepoint or self._outermost
+        with self.lock:
+            while len(self._undo_log) > savepoint.undo_position:
+                origin, undo = self._undo_log.pop()
+                if not savepoint.encloses(origin):  # a concurrent task believes that its change stands
+                    self._has_lost_writes = True
+                undo()
+
+    def require_open(self) -> None:
+        """Raise InvalidArgument if the outermost block has ended in the middle of a task's work."""
+        if not self.is_open:
+            raise InvalidArgument(
+                "The kv.atomic() block ended while this task was still writing in it, so the write was dropped. "
+                "Await the task inside the block, or start it in kv.on_commit()."
+            )
+
+    def on_rollback(self, undo: Callable[[], object]) -> None:
+        """Add an entry to the undo log."""
+        self._undo_log.append((_innermost.get(), undo))
+
+    def append(self, items: list[T], item: T) -> None:
+        """Append to a list, until a rollback."""
+        with self.lock:
+            self.require_open()
+            items.append(item)
+            self.on_rollback(items.pop)
+
+    # ------------------------------------------------------------------------------------------- reads and writes
+
+    def read(self, keys: Sequence[bytes], is_for_write: bool = False) -> Steps[list[bytes | None]]:
+        """Return the records under some keys of the store as the block sees them, and guard them."""
+        rows = yield from self.view.fetch(keys)
+        with self.lock:
+            self.view.guard(rows, is_for_write)
+        return [row.visible for row in rows]
+
+    def apply(self, storage: Storage, state: IndexState, call: Call) -> list[bytes | None] | None:
+        """Apply a writer's ``atomic`` call to the pending writes. The keys of its conditions must have been read.
+
+        Returns:
+            The records that the call reads back. None if another task of the block has written one of its keys.
+        """
+        _, conditions, calls = call
+        with self.lock:
+            self.require_open()
+            # The store checks the conditions of the schema, at the commit.
+            if not all(self.view.holds(condition) for _, condition in conditions[len(state.conditions) :]):
+                return None
+            writes = self.view.writes_of(calls)
+            self.on_rollback(partial(self.view.restore, self.view.write(writes)))
+            if storage not in self.schemas:
+                self.schemas[storage] = planned_schema(storage, state)
+                self.on_rollback(partial(self.schemas.pop, storage))
+        self._uncommitted.add(storage.meta.label_lower)
+        name, _, keys, *_ = calls[-1]
+        return [writes[key].record for key in keys] if name == "get_many" else []
+
+
+class _Invalidation(NamedTuple):
+    """Repeats an invalidation that was made inside the block. Others may have cached the old data again since."""
+
+    invalidate: Callable[[], object]
+
+    def announce(self, error: UnknownOutcome | None = None) -> None:
+        self.invalidate()
+
+    async def aannounce(self, error: UnknownOutcome | None = None) -> None:
+        await call_in_thread(self.invalidate)
+
+
+class _UncommittedData(ObjectTransaction):
+    """Keeps tagged values out of the cache while they may show data that the store does not have.
+
+    Attributes:
+        names: the class tags of the written models.
+    """
+
+    def __init__(self, transaction: Transaction) -> None:
+        super().__init__(None, _invalidate_nothing)
+        self._transaction = transaction
+
+    def add(self, class_tag: str) -> None:
+        self.names.add(class_tag)
+        computations.hold_back(self)
+
+    def invalidate_at_commit(self, names: Collection[str], invalidate: Invalidate) -> None:
+        self._transaction.append(self._transaction.announcements, _Invalidation(partial(invalidate, names)))
+
+    def concerns(self, names: Collection[str]) -> bool:
+        return any(name.partition(":")[0] in self.names for name in names)
+
+    def is_waiting(self) -> bool:
+        return self._transaction.is_open and self._transaction.process_id == os.getpid()
+
+    def is_open(self) -> bool:
+        return self.is_waiting() and (bool(self.names) or self._transaction.view.has_repeated_reads)
+
+    def is_committed(self) -> bool:
+        return self._transaction.is_committed
+
+
+def _invalidate_nothing(names: Collection[Any]) -> None:
+    """The transaction's announcements invalidate the tags."""

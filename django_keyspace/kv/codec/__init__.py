@@ -1,0 +1,1 @@
+"""Turns records into data and objects, and back. Nothing here does I/O."""

@@ -1,1 +1,0 @@
-"""Stores objects: their keys, records and index entries, and the repair of these."""

@@ -1,0 +1,1 @@
+"""Answers queries: plans the reads, loads the records, and builds the results."""

@@ -1,0 +1,421 @@
+"""Runs a query: turns records into objects, rows, groups and aggregates.
+
+- A *term* is a resolved expression. It is *bound* once its subqueries, the time and the time zone are filled in. The
+  *readings* hold the time and the time zone, so that all terms of a statement get the same.
+- A *row* is a dict of the field values that terms read. ``Rows`` pairs each with a ``Found``: its object's key and
+  record.
+- A *reduction* is the term of an aggregate. The row of a group has its result under the key ``reduction.slot``.
+- The *keys* of a grouping are the terms in which its objects agree, as in ``GROUP BY``.
+- A *run* is a stretch of an index whose entries have the same values (``groups.py``).
+"""
+
+from __future__ import annotations
+
+import functools
+from collections import namedtuple
+from collections.abc import Hashable, Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from django_keyspace.kv.aggregates import Count, Max, Min, Reduction, Totals, fields_outside_aggregates, reductions_of
+from django_keyspace.kv.errors import QueryError
+from django_keyspace.kv.queries.limits import check_size, resolved, too_deep
+from django_keyspace.kv.queries.lookups import Condition, is_impossible, joined
+from django_keyspace.kv.queries.query import Query
+from django_keyspace.kv.queries.terms import Column, Constant, Order, Readings, Row, Sort, Term, fields_of, identity
+from django_keyspace.kv.reads.batches import Batch
+from django_keyspace.kv.reads.cursor import Cursor
+from django_keyspace.kv.reads.groups import Runs
+from django_keyspace.kv.reads.periods import with_date_ranges
+from django_keyspace.kv.reads.scan_warning import warn_of_scan
+from django_keyspace.kv.records import Found
+from django_keyspace.operations.steps import Steps
+
+if TYPE_CHECKING:
+    from django_keyspace.kv.access.storage import Storage
+
+Rows = list[tuple[Row, Found]]
+"""Rows, each with the record that it was read from; for a group, with its first record, if any was read."""
+_NO_RECORD: Final[Found] = (b"", b"")
+
+
+def _bind_terms(terms: Iterable[Term], readings: Readings) -> Steps[dict[Term, Term]]:
+    """Bind each term once. One that is both selected and ordered by stays one object, so grouping computes it once."""
+    bound = {}
+    try:
+        for term in terms:
+            if term not in bound:
+                bound[term] = yield from term.bound(readings)
+    except RecursionError:  # subqueries in subqueries
+        raise too_deep() from None
+    return bound
+
+
+class _Merging(NamedTuple):
+    """How a query makes one result of several objects.
+
+    Attributes:
+        keys: the terms in which the objects of a group agree.
+        having: the condition on groups.
+        visible: the terms that ``distinct()`` compares.
+    """
+
+    keys: list[Term]
+    having: Term
+    visible: list[Term]
+
+
+class Results:
+    """One run of a query. :meth:`start` makes it.
+
+    Attributes:
+        where: the query's condition, bound.
+    """
+
+    def __init__(
+        self, storage: Storage, query: Query, where: Term, order: Order, selected: list[Term], merging: _Merging | None
+    ) -> None:
+        self._storage = storage
+        self._query = query
+        self.where = where
+        self._order = order
+        self._selected = selected
+        self._merging = merging
+        self._has_returned_groups = False
+        if query.merges_rows:
+            self.cursor = Cursor(storage, where)
+        else:
+            self.cursor = Cursor(storage, where, order, query.low, query.high)
+
+    @classmethod
+    def start(cls, storage: Storage, query: Query, readings: Readings | None = None) -> Steps[Results]:
+        """Bind all terms of a query, which runs its subqueries, and return the object that reads its results.
+
+        A query *merges rows* if it is grouped, or combines ``distinct()`` with ``values()``.
+        """
+        order = query.order()
+        selected = [term for _, term in query.selected()]
+        group_keys = query.group_keys(order) if query.merges_rows else []
+        check_size(query.where)  # & and | combine query sets without the resolver
+        terms = [*(sort.term for sort in order), *selected, *group_keys, query.where, query.having]
+        bound = yield from _bind_terms(terms, {} if readings is None else readings)
+
+        merging = None
+        if query.merges_rows:
+            visible = [bound[term] for term in query.visible(order)]
+            merging = _Merging([bound[key] for key in group_keys], bound[query.having], visible)
+        # Lookups such as joined__year=2025 become ranges that an index can serve. That needs the bound time zone.
+        where = with_date_ranges(storage.meta, bound[query.where])
+        order = tuple(sort._replace(term=bound[sort.term]) for sort in order)
+        return cls(storage, query, where, order, [bound[term] for term in selected], merging)
+
+    @classmethod
+    def aggregate(cls, storage: Storage, query: Query, expressions: Mapping[str, object]) -> Steps[dict[str, Any]]:
+        """Compute ``aggregate()`` over all results of a query. Returns each expression's value under its name."""
+        resolver = query.resolver
+        terms = {name: resolved(resolver.term, expression) for name, expression in expressions.items()}
+        annotation_slots = {reduction.slot for reduction in reductions_of(query.annotations.values())}
+        for name, term in terms.items():
+            slots = {reduction.slot for reduction in reductions_of([term])}
+            # An expression needs an aggregate of its own. Outside of that, it may use no field and no annotated
+            # aggregate.
+            if not slots or slots & annotation_slots or fields_outside_aggregates(term):
+                raise QueryError(f"aggregate() takes Count, Min, Max, Sum and Avg, not {expressions[name]!r:.80}.")
+
+        readings: Readings = {}
+        # In a query that merges rows, the fields that the aggregates read must be selected too.
+        results = yield from cls.start(storage, query.with_columns_for(terms.values()), readings)
+        bound = yield from _bind_terms(terms.values(), readings)
+        row = yield from results._compute_aggregates(reductions_of(bound.values()))
+        return {name: resolver.output(bound[term]).evaluate(row) for name, term in terms.items()}
+
+    def next_page(self) -> Steps[list[Any] | None]:
+        """Return the next results, which may be none; None at the end."""
+        if not self._selected and not self._query.merges_rows:
+            page = yield from self.cursor.next_page()
+            deferred = self._query.deferred_fields()
+            return None if page is None else [self._storage.instance(record, deferred) for _, record in page]
+        rows = yield from self._next_rows(self._selected)
+        return None if rows is None else self._build_results(rows)
+
+    def next_chunk(self, size: float) -> Steps[list[Any]]:
+        """Return at least ``size`` results, or all that remain."""
+        chunk: list[Any] = []
+        while len(chunk) < size:
+            page = yield from self.next_page()
+            if page is None:
+                break
+            chunk += page
+        return chunk
+
+    def _build_results(self, rows: Rows) -> list[Any]:
+        """Turn rows into what the caller gets: flat values, dicts, tuples, named tuples or annotated objects."""
+        query = self._query
+        names = tuple(name for name, _ in query.selected())
+        outputs = [query.resolver.output(term).evaluate for term in self._selected]
+        if query.shape == "flat":
+            return [outputs[0](row) for row, _ in rows]
+        tuples = [tuple([output(row) for output in outputs]) for row, _ in rows]
+        if query.shape == "dict":
+            return [dict(zip(names, values, strict=True)) for values in tuples]
+        if query.shape != "object":
+            return tuples if query.shape == "tuple" else [named_row(names, values) for values in tuples]
+        deferred = query.deferred_fields()
+        objs = [self._storage.instance(record, deferred) for _, (_, record) in rows]
+        for obj, values in zip(objs, tuples, strict=True):
+            for name, value in zip(names, values, strict=True):
+                setattr(obj, name, value)
+        return objs
+
+    def _read(self, terms: Sequence[Term]) -> Steps[Rows | None]:
+        page = yield from self.cursor.next_page()
+        read = self._storage.row_reader(terms)
+        return None if page is None else [(read(self._storage.current_data(pair[1])), pair) for pair in page]
+
+    def _next_rows(self, terms: Sequence[Term]) -> Steps[Rows | None]:
+        """Return the next rows of the result, with the values that ``terms`` read; None at the end.
+
+        Without grouping or ``distinct()``, that is the cursor's next page. Otherwise the first call returns all groups,
+        which are filtered by ``having``, sorted and sliced here.
+        """
+        if self._merging is None:
+            return (yield from self._read(terms))
+        if self._has_returned_groups:
+            return None
+        self._has_returned_groups = True
+        query = self._query
+        group_keys, having, visible = self._merging
+        rows = yield from self._groups(group_keys, [*terms, *visible, *(sort.term for sort in self._order), having])
+        rows = [row_and_record for row_and_record in rows if having.evaluate(row_and_record[0])]
+        # Groups that tie in the requested order are sorted by their keys.
+        order = self._order if query.group_by is None else (*self._order, *map(Sort, group_keys))
+        rows.sort(key=lambda row_and_record: [sort.key(row_and_record[0]) for sort in order])
+        # This is values() with both aggregates and distinct().
+        if query.distinct and query.group_by is not None and query.columns is not None:
+            rows = _distinct(rows, visible)  # groups may differ only in terms that are not shown
+        return rows[query.low : query.high]
+
+    def _groups(self, keys: list[Term], terms: list[Term]) -> Steps[Rows]:
+        """Return a row for each group, with the values and aggregates that ``terms`` read.
+
+        This takes the cheapest way that works: from the entries of an index alone, from a sample of each run's objects
+        if there are no aggregates, or else from all matching objects. The first two need the runs of an index, and may
+        still give up.
+        """
+        reductions = reductions_of(terms)
+        # This also holds if there is no aggregate at all. Sums and the others need the values of every object.
+        only_counts = all(isinstance(reduction.aggregate, Count) for reduction in reductions)
+        runs = (yield from Runs.of(self._storage, self.where, keys)) if only_counts else None
+        rows = None
+        if runs is not None:
+            counted_terms = self._counted_terms(keys, terms) if runs.has_values_of(fields_of(keys)) else None
+            if counted_terms is not None:
+                rows = yield from self._groups_from_keys(runs, keys, counted_terms)
+            elif not reductions:
+                rows = yield from self._groups_from_samples(runs, keys, terms)
+        if rows is None:
+            rows = yield from self._groups_from_objects(keys, terms)
+        if not rows and not keys and not is_impossible(self.where):
+            # Without GROUP BY, SQL gives one row even for no objects.
+            return [(Totals(reductions).results(), _NO_RECORD)]
+        return rows
+
+    def _groups_from_keys(
+        self, runs: Runs, keys: list[Term], counted_terms: dict[Hashable, Term]
+    ) -> Steps[Rows | None]:
+        """Count the entries of an index, and load no object. Returns None if the store could not do that.
+
+        Arguments:
+            counted_terms: the argument of each ``Count``, by its slot. As in SQL, None is not counted.
+        """
+        run_rows = yield from runs.rows(bool(counted_terms))
+        if run_rows is None:
+            return None
+        groups: dict[Hashable, Row] = {}
+        for row, length in run_rows:
+            # Several runs may belong to one group. The row of the first becomes the group's.
+            group = groups.setdefault(identity([term.evaluate(row) for term in keys]), row)
+            for slot, counted_term in counted_terms.items():
+                count = 0 if counted_term.evaluate(row) is None else length
+                group[slot] = group.get(slot, 0) + count
+        return [(row, _NO_RECORD) for row in groups.values()]
+
+    def _groups_from_samples(self, runs: Runs, keys: list[Term], terms: list[Term]) -> Steps[Rows | None]:
+        """Load one object for each run of an index. Returns None if the store could not find them."""
+        samples = yield from runs.representatives(self.where)
+        if samples is None:
+            return None
+        groups = _Groups(self._storage, keys, terms)
+        groups.add(samples)
+        return groups.rows()
+
+    def _groups_from_objects(self, keys: list[Term], terms: list[Term]) -> Steps[Rows]:
+        """Group all matching objects by loading them. Warns if they are many, and an index might have counted them."""
+        groups = _Groups(self._storage, keys, terms)
+        loaded_count = 0
+        while (page := (yield from self.cursor.next_page())) is not None:
+            groups.add(page)
+            loaded_count += len(page)
+
+        reductions = reductions_of(terms)
+        only_counts = bool(reductions) and all(isinstance(reduction.aggregate, Count) for reduction in reductions)
+        is_large = 0 < self._storage.alias_state.config.scan_warning_keys < loaded_count
+        if only_counts and is_large and not self._indexed_fields().isdisjoint(fields_of(keys)):
+            plan = yield from self.cursor.plan()
+            if not plan.is_scan:  # the cursor itself warns of a scan
+                warn_of_scan(self._storage, f"{plan}; group by {', '.join(fields_of(keys))}", [])
+        return groups.rows()
+
+    def _counted_terms(self, keys: list[Term], terms: list[Term]) -> dict[Hashable, Term] | None:
+        """Return the term that each ``Count`` counts, by its slot; None if the groups' values and sizes are not enough.
+
+        They are enough if each aggregate counts all objects or a grouped field, and the terms read no other field. The
+        query must also return values, since objects need their records.
+        """
+        grouped_fields = {term.name for term in keys if isinstance(term, Column)}
+        counted_terms: dict[Hashable, Term] = {}
+        for reduction in reductions_of(terms):
+            (value,) = reduction.children
+            counts_grouped_field = (
+                isinstance(value, Column) and value.name in grouped_fields and not reduction.aggregate.distinct
+            )
+            if not counts_grouped_field and not self._counts_objects(reduction):
+                return None
+            counted_terms[reduction.slot] = value if counts_grouped_field else Constant(1)
+        other_fields = {name for term in terms for name in fields_outside_aggregates(term)}
+        return counted_terms if self._query.columns is not None and other_fields <= {*fields_of(keys)} else None
+
+    def count(self) -> Steps[int]:
+        """Return the number of results."""
+        if self._query.merges_rows:
+            return len((yield from self._next_rows([])) or ())
+        return (yield from Cursor(self._storage, self.where, (), self._query.low, self._query.high).count())
+
+    def _compute_aggregates(self, reductions: list[Reduction]) -> Steps[Row]:
+        """Return a row with the result of each aggregate over all results of the query.
+
+        A count of all objects, and ``Min`` or ``Max`` of an indexed field, may have a *shortcut*: a small query of
+        their own. That is used if all aggregates have one. Otherwise one pass feeds them all: with the pages of objects
+        or, if the query is grouped or distinct, with its merged rows.
+        """
+        row = Row()
+        if all(map(self._has_shortcut, reductions)):
+            for reduction in reductions:
+                row[reduction.slot] = yield from (
+                    self.count() if isinstance(reduction.aggregate, Count) else self._read_min_or_max(reduction)
+                )
+        elif not self._query.merges_rows:
+            totals = Totals(reductions)
+            while (page := (yield from self.cursor.next_page())) is not None:
+                totals.add_many(Batch.of(self._storage, page))
+            row = totals.results()
+        else:
+            totals = Totals(reductions)
+            for values, _ in (yield from self._next_rows([reduction.children[0] for reduction in reductions])) or ():
+                totals.add(values)
+            row = totals.results()
+        return row
+
+    def _has_shortcut(self, reduction: Reduction) -> bool:
+        """Return True for a count of all objects, and for ``Min`` or ``Max`` of an indexed field.
+
+        Neither has a shortcut if the query is sliced, or if it merges rows.
+        """
+        (value,) = reduction.children
+        if self._query.merges_rows or self._query.is_sliced:
+            return False
+        if type(reduction.aggregate) in (Min, Max):
+            return isinstance(value, Column) and value.name in self._indexed_fields()
+        return self._counts_objects(reduction)
+
+    def _counts_objects(self, reduction: Reduction) -> bool:
+        """Return True for a ``Count`` that equals the number of objects, such as ``Count("*")`` or ``Count("pk")``."""
+        (value,) = reduction.children
+        if not isinstance(reduction.aggregate, Count) or reduction.aggregate.distinct:
+            return False
+        is_constant = isinstance(value, Constant) and value.value is not None
+        return is_constant or (isinstance(value, Column) and value.name in self._storage.meta.key_names)
+
+    def _indexed_fields(self) -> set[str]:
+        meta = self._storage.meta
+        indexes = [index for index in meta.indexes.values() if not index.is_partial]
+        return {*meta.key_names, *(name for index in indexes for name in index.field_names)}
+
+    def _read_min_or_max(self, reduction: Reduction) -> Steps[object]:
+        """Return the ``Min`` or ``Max`` of a field, by reading the first object in that order which has a value."""
+        storage = self._storage
+        (column,) = reduction.children
+        where = joined(self.where, Condition(str(column), "isnull", False))
+        records = yield from Cursor(storage, where, (Sort(column, isinstance(reduction.aggregate, Max)),), 0, 1).all()
+        if not records:
+            return reduction.aggregate.default
+        _, record = records[0]
+        return storage.evaluator(column)(storage.current_data(record))
+
+
+class _Group(NamedTuple):
+    first_row: Row
+    first_record: Found
+    totals: Totals
+
+
+class _Groups:
+    """Sorts loaded objects into groups, and keeps the running totals of each."""
+
+    def __init__(self, storage: Storage, keys: list[Term], terms: list[Term]) -> None:
+        self._storage = storage
+        self._keys = keys
+        self._reductions = reductions_of(terms)
+        self._compute_row = storage.row_reader(keys + terms)
+        self._groups: dict[Hashable, _Group] = {}
+
+    def add(self, page: list[Found]) -> None:
+        """Add a page of ``(key, record)`` pairs to their groups.
+
+        A group's *row* has the values of the query's keys and terms. A new group computes it from its first record.
+        """
+        batch = Batch.of(self._storage, page)
+        # A group's id is the tuple of its key values, made hashable. Without keys, all records form one group.
+        columns = [_identities(term.evaluate_many(batch)) for term in self._keys]
+        group_ids = list(zip(*columns, strict=True)) if columns else [()] * len(page)
+        # Map each group id to its first pair in the page, without a loop in Python. A dict keeps the last value of a
+        # repeated key, so both lists are reversed.
+        first_records = dict(zip(reversed(group_ids), reversed(page), strict=True))
+        # Visit each group once, in the order of its first appearance.
+        for group_id in dict.fromkeys(group_ids):
+            if group_id not in self._groups:
+                _, record = first_records[group_id]
+                row = self._compute_row(self._storage.current_data(record))
+                self._groups[group_id] = _Group(row, first_records[group_id], Totals(self._reductions))
+        if self._reductions:
+            for group_id, row in zip(group_ids, batch.rows(fields_of(self._reductions)), strict=True):
+                self._groups[group_id].totals.add(row)
+
+    def rows(self) -> Rows:
+        return [(group.first_row | group.totals.results(), group.first_record) for group in self._groups.values()]
+
+
+def _distinct(rows: Rows, visible: Sequence[Term]) -> Rows:
+    """Return one row for each combination of the visible values, in the order in which these first occur."""
+    by_values = {}
+    for row, record in rows:
+        values = [term.evaluate(row) for term in visible]
+        by_values[identity(values)] = row, record
+    return list(by_values.values())
+
+
+def _identities(values: list[Any]) -> Iterable[Hashable]:
+    """Return a key of a dict for each value. Collections may be unhashable, and True would count as 1."""
+    types = set(map(type, values))
+    needs_identity = any(issubclass(kind, dict | list | tuple | bool) for kind in types)
+    return map(identity, values) if needs_identity else values
+
+
+@functools.lru_cache
+def _row_class(names: tuple[str, ...]) -> Any:
+    base = namedtuple("Row", names)  # type: ignore[misc]
+    return type("Row", (base,), {"__slots__": (), "__reduce__": lambda row: (named_row, (names, tuple(row)))})
+
+
+def named_row(names: tuple[str, ...], values: tuple[object, ...]) -> object:
+    """Return a named tuple that can be pickled."""
+    return _row_class(names)._make(values)

@@ -1,0 +1,1 @@
+"""Keeps a model's definition in the store, and works out how far the stored objects fit it."""

@@ -1,0 +1,1 @@
+"""What commands and ``migrate`` do with stored objects: repairing, converting, moving and dumping them."""

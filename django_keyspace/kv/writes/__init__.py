@@ -1,0 +1,1 @@
+"""Saves, updates and deletes objects, with their index entries, signals and tags."""

@@ -1,0 +1,230 @@
+"""Writes many objects at once. No signals are sent, as in Django.
+
+*Data* is a dict of an object's stored values by field name, and a ``Found`` is a pair of its key and its record. A
+``Writer`` stores what ``edit(key, old_record, old_data)`` returns, and skips the object if that is None. It calls the
+edit again if another process writes the object meanwhile. Objects are written in *blocks*, each of which is atomic.
+
+The writer's third argument returns the timeout for an object's key, or ``UNSET`` if the caller has given none.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from django_keyspace._utils.units import checked_integer
+from django_keyspace.exceptions import InvalidArgument
+from django_keyspace.kv.access.transaction import transaction_for_write, transaction_on
+from django_keyspace.kv.errors import DuplicateValue, ModelChanged
+from django_keyspace.kv.queries.terms import Readings, Term
+from django_keyspace.kv.records import Data, Found
+from django_keyspace.kv.writes.indexed_writes import (
+    BLOCK_KEYS,
+    BLOCK_OBJECTS,
+    BLOCK_OBJECTS_MAX,
+    DELETE,
+    UNSET,
+    Write,
+    Writer,
+    attempts,
+    enforce_checks,
+    note_write,
+    partial_write,
+)
+from django_keyspace.kv.writes.invalidation import is_watched, with_invalidation
+from django_keyspace.operations import Call
+from django_keyspace.operations.steps import Steps
+from django_keyspace.store.records.record import unchanged
+
+if TYPE_CHECKING:
+    from django_keyspace.kv.access.storage import Storage
+    from django_keyspace.kv.model import Model
+    from django_keyspace.kv.schema.index_status import IndexState
+
+
+def block_size(batch_size: int | None) -> int:
+    """Return the number of objects in a block for the ``batch_size`` argument."""
+    if batch_size is None:
+        return BLOCK_OBJECTS
+    size = checked_integer("batch_size", batch_size, least=1)
+    return min(size, BLOCK_OBJECTS_MAX)
+
+
+def create(storage: Storage, objs: Sequence[Model], size: int, ignore_conflicts: bool, timeout: object) -> Steps[None]:
+    """Store new objects. See ``QuerySet.bulk_create``."""
+    readings: Readings = {}
+    rows = [(obj, storage.new_data(obj, readings=readings)) for obj in objs]
+    yield from storage.give_ids([data for _, data in rows], check_highest=True)
+    if not ignore_conflicts:
+        return (yield from storage.insert(rows, timeout, size))
+    for _, data in rows:  # the writer sees only the free objects, and the error should not depend on what is stored
+        enforce_checks(storage, data)
+    for _ in attempts(storage):
+        with contextlib.suppress(DuplicateValue):  # another process was faster
+            free = yield from _without_conflicts(storage, rows)
+            return (yield from storage.insert(free, timeout, size))
+
+
+def _without_conflicts(storage: Storage, rows: list[tuple[Model, Data]]) -> Steps[list[tuple[Model, Data]]]:
+    """Return the new objects whose key and unique values are free, in the store and among the earlier objects."""
+    # For each object, the keys that it would occupy in the store: that of its record, and its unique index entries.
+    keys_by_row = []
+    for _, data in rows:
+        key = storage.meta.key_of(data)
+        unique_entries = [entry for entry, index in storage.entries(data, key).items() if index.unique]
+        keys_by_row.append([storage.record_key(key), *unique_entries])
+    keys = [key for row_keys in keys_by_row for key in row_keys]
+    yield from _drop_orphans_among(storage, [entry for _, *entries in keys_by_row for entry in entries])
+    transaction = transaction_on(storage.alias)
+    records = yield from (transaction.read(keys, is_for_write=True) if transaction else storage.read_keys(keys))
+    taken_keys = {key for key, record in zip(keys, records, strict=True) if record is not None}
+    free_rows = []
+    for row, row_keys in zip(rows, keys_by_row, strict=True):
+        if taken_keys.isdisjoint(row_keys):
+            taken_keys.update(row_keys)
+            free_rows.append(row)
+    return free_rows
+
+
+def _drop_orphans_among(storage: Storage, entries: list[bytes]) -> Steps[None]:
+    """Delete the entries that a class without their index has left behind. They would pass for duplicates."""
+    state = yield from storage.schema.for_reading()
+    incomplete = tuple(index.prefix for name, index in storage.meta.indexes.items() if name not in state.ready)
+    doubtful_entries = [entry for entry in entries if entry.startswith(incomplete)]
+    records = yield from storage.read_keys(doubtful_entries)
+    for entry, record in zip(doubtful_entries, records, strict=True):
+        if record is not None:
+            yield from storage.schema.drop_if_orphan(entry)
+
+
+def update_objects(storage: Storage, objs: Sequence[Model], names: Sequence[str], where: Term, size: int) -> Steps[int]:
+    """Store some fields of the objects that meet a condition, for ``bulk_update()``. Returns their number."""
+    # The condition and all objects share these, so that Now() has one value throughout.
+    readings: Readings = {}
+    where = yield from where.bound(readings)
+    changes_by_key: dict[bytes, tuple[Model, Data]] = {}
+    for obj in objs:
+        if not obj._is_pk_set():
+            raise InvalidArgument(f"{obj!r} was never stored, so bulk_update() has nothing to update.")
+        storage.refuse_repeated_change(obj)
+        changes = yield from storage.changes({name: getattr(obj, name) for name in names}, readings=readings)
+        # As in the ORM, the first of several objects with one key counts.
+        changes_by_key.setdefault(obj.key_bytes(), (obj, changes))
+    meets_condition = storage.evaluator(where)
+
+    def edit(key: bytes, old: bytes | None, data: Data | None) -> Data | None:
+        if data is None or not meets_condition(data):
+            return None
+        _, changes = changes_by_key[key]
+        return storage.with_changes(data, changes)
+
+    def on_stored(write: Write, record: bytes | None) -> None:
+        obj, changes = changes_by_key[write.key]
+        storage.note_change(obj, changes, write, record)
+
+    keys = sorted(changes_by_key)
+    records = yield from storage.read_many(keys)
+    writer = Writer(storage, edit, lambda key: UNSET, on_stored)
+    return (yield from writer.run(zip(keys, records, strict=True), size))
+
+
+def change_found(storage: Storage, query_results: list[Found], where: Term, changes: Data) -> Steps[int]:
+    """Change or :data:`DELETE` the results of a query. An object that has changed since must still meet the condition."""
+    records = dict(query_results)
+    meets_condition = storage.evaluator(where)
+
+    def edit(key: bytes, old: bytes | None, data: Data | None) -> Data | None:
+        if data is None:
+            return None
+        # The writer passes another record only if it had to read the object again.
+        has_changed = old is not records[key]
+        if has_changed and not meets_condition(data):
+            return None
+        return DELETE if changes is DELETE else storage.with_changes(data, changes)
+
+    if not records:
+        return 0
+    writer = Writer(storage, edit, lambda key: UNSET)
+    return (yield from writer.run(records.items()))
+
+
+def delete_found(storage: Storage, query_results: list[Found], where: Term) -> Steps[int]:
+    """Delete the results of a query, and return how many were deleted.
+
+    Fast path for :func:`change_found`: it plans whole blocks instead of each object. That requires complete indexes and
+    objects of the current definition. Otherwise, and for a block that fails, the general path takes over.
+    """
+    if transaction_for_write(storage):
+        return (yield from change_found(storage, query_results, where, DELETE))
+    state = yield from storage.schema.for_writing()
+    meta = storage.meta
+    # A block's keys are limited too, and each object has a record and up to one entry in each index.
+    size = min(BLOCK_OBJECTS, BLOCK_KEYS // (1 + len(meta.indexes)))
+    blocks = [query_results[start : start + size] for start in range(0, len(query_results), size)]
+    calls = None
+    if meta.version == 1 and state.is_verified and state.ready >= meta.indexes.keys():  # each object owns its entries
+        with contextlib.suppress(KeyError, InvalidArgument, ModelChanged):  # written by another definition of the model
+            calls = [_deletion(storage, state, block) for block in blocks]
+    if calls is None:
+        return (yield from change_found(storage, query_results, where, DELETE))
+    with partial_write(storage) as progress:
+        for block, call in zip(blocks, calls, strict=True):
+            if is_watched(storage):
+                done, _ = yield with_invalidation(storage, call, [(record, None) for _, record in block])
+            else:
+                done, _ = yield call
+            if done:
+                note_write(storage)
+                progress.done += len(block)
+            else:  # an object or the schema has changed since the query
+                progress.done += yield from change_found(storage, block, where, DELETE)
+    return progress.done
+
+
+def _deletion(storage: Storage, state: IndexState, records: list[Found]) -> Call:
+    """Return the atomic block that deletes some objects with their index entries, unless one of them has changed."""
+    database = storage.database
+    prefix = storage.meta.record_prefix
+    keys = [key for key, _ in records]
+    objects_data = storage.data_of_many([record for _, record in records])
+    if storage.schema.fields.has_renames:
+        objects_data = list(map(storage.schema.fields.renamed, objects_data))
+    deleted_keys = [prefix + key for key in keys]
+    conditions = [(database, unchanged(key, record)) for key, (_, record) in zip(deleted_keys, records, strict=True)]
+    for index in storage.meta.indexes.values():
+        deleted_keys += index.entries(objects_data, keys)
+    return "atomic", [*state.conditions, *conditions], [("delete_many", database, sorted(deleted_keys))]
+
+
+def load(storage: Storage, items: Sequence[tuple[Model, object]], keep_existing: bool) -> Steps[int]:
+    """Store the objects of a dump, each with its timeout. Returns how many were stored.
+
+    They overwrite existing objects with the same key, unless ``keep_existing`` is true. The objects get their automatic
+    ids before the first write, so that a second attempt cannot store them twice.
+    """
+    datas = [storage.new_data(obj, raw=True) for obj, _ in items]
+    yield from storage.give_ids(datas, check_highest=True)
+    if (auto_field := storage.meta.auto_field) is not None:
+        for (obj, _), data in zip(items, datas, strict=True):
+            setattr(obj, auto_field.attname, data[auto_field.name])
+    data_and_timeouts = {
+        storage.meta.key_of(data): (data, timeout) for data, (_, timeout) in zip(datas, items, strict=True)
+    }
+    if len(data_and_timeouts) < len(items):
+        raise DuplicateValue(f"Two objects of {storage.meta.label} have the same key.", storage.meta.key_names, True)
+
+    def edit(key: bytes, old: bytes | None, data: Data | None) -> Data | None:
+        if keep_existing and data is not None:
+            return None
+        dumped, _ = data_and_timeouts[key]
+        # Stored values of fields that the model does not have are kept.
+        return (data or {}) | dumped
+
+    def timeout_of(key: bytes) -> object:
+        _, timeout = data_and_timeouts[key]
+        return timeout
+
+    records = yield from storage.read_many(list(data_and_timeouts))
+    writer = Writer(storage, edit, timeout_of)
+    return (yield from writer.run(zip(data_and_timeouts, records, strict=True)))

@@ -1,0 +1,499 @@
+"""Writes objects with their index entries, in atomic blocks. Every save, update and delete goes through here.
+
+A block has these conditions: the schema is as known, each record is as it was read, and each unique entry has the expected
+owner. If one fails, nothing was written. The block is then read again and retried in halves, so that a busy object holds up
+only itself. A writer that keeps losing one object pauses for a random time, so that the rivals take turns. Inside
+``kv.atomic()``, the same block is applied to the transaction's pending writes instead.
+
+An *entry* is the key of an index entry in the store. Its value is the key of its object, the *owner*, and it has that
+object's deadline. *Data* is a dict of an object's stored values by field name. An ``IndexState`` says which indexes are
+*ready*, that is complete, and has the conditions on the schema. A :class:`Write` is the planned change of one object.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import random
+from collections.abc import Callable, Iterable, Iterator
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final
+
+from django_keyspace._platform import steady_s
+from django_keyspace._utils.checksum import crc32
+from django_keyspace.backend.sync_async.effects import Sleep
+from django_keyspace.exceptions import InvalidArgument
+from django_keyspace.kv.access.rollbacks import warn_on_rollback
+from django_keyspace.kv.access.transaction import Transaction, transaction_for_write, transaction_on
+from django_keyspace.kv.errors import CheckViolation, Conflict, ConstraintViolation, ModelChanged
+from django_keyspace.kv.key_layout import Index
+from django_keyspace.kv.records import Data
+from django_keyspace.kv.writes.invalidation import Change, invalidation_of, is_watched, with_invalidation
+from django_keyspace.operations import Call, Expire, Value
+from django_keyspace.operations.partial_writes import PartialWrite
+from django_keyspace.operations.steps import Steps
+from django_keyspace.store.concurrency.switch_interval import with_short_interval
+from django_keyspace.store.records.record import ValueType, pack_header, payload_of, unchanged, unpack_header
+
+if TYPE_CHECKING:
+    from django_keyspace.kv.access.storage import Storage
+    from django_keyspace.kv.schema.index_status import IndexState
+
+UNSET: Final[Any] = object()
+"""A timeout that was not given: a new object gets the model's, another keeps its deadline."""
+DELETE: Final[Data] = {}
+"""The result of an edit that deletes the object."""
+BLOCK_OBJECTS: Final = 2_000
+BLOCK_OBJECTS_MAX: Final = 10_000
+_BLOCK_BYTES: Final = 4 * 1024 * 1024
+BLOCK_KEYS: Final = 45_000
+_ATTEMPTS_MIN: Final = 100
+_PAUSED_LOSSES: Final = range(2, 10)
+"""The losses after which a writer pauses. Beyond them, it hurries to get ahead of the writers that came later."""
+_PAUSE_ATTEMPTS_MAX: Final = 32
+"""A pause lasts at most as long as this many attempts."""
+_PAUSE_S_MAX: Final = 0.5
+_RANDOM: Final = random.SystemRandom()  # leaves the site's seeded generator alone, and differs after a fork
+RECORD_TAG = int(ValueType.MSGPACK)
+ENTRY_TAG = int(ValueType.BYTES)
+
+Edit = Callable[[bytes, bytes | None, Data | None], Data | None]
+"""From an object's key, record and data (None if it does not exist) to its new data, :data:`DELETE`, or None to skip it."""
+
+
+_written: Final = ContextVar[set[type] | None]("written_models", default=None)
+
+
+@contextlib.contextmanager
+def written_models() -> Iterator[set[type]]:
+    """Collect the models that a block writes to, also through receivers. Such a block must not be repeated."""
+    outer = _written.get()
+    written: set[type] = set()
+    _written.set(written)
+    try:
+        yield written
+    finally:
+        _written.set(outer)
+        if outer is not None:
+            outer |= written
+
+
+def note_write(storage: Storage) -> None:
+    """Note that the site's code has written objects."""
+    if (written := _written.get()) is not None:
+        written.add(storage.model)
+    if transaction_on(storage.alias) is None:  # a transaction's writes stay only once it commits
+        warn_on_rollback(storage.meta.label)
+
+
+def partial_write(storage: Storage) -> PartialWrite:
+    """Return the counter for a call that writes objects in several blocks."""
+    return PartialWrite(f"Objects of {storage.meta.label} written or deleted")
+
+
+def attempts(storage: Storage) -> Iterator[None]:
+    """Allow retries for the alias's ``timeout_ms``, and at least 100 attempts, then raise Conflict."""
+    return limited_attempts(storage.alias_state.config.timeout_ms, f"an object of {storage.meta.label}")
+
+
+def limited_attempts(timeout_ms: int, subject: str) -> Iterator[None]:
+    """Like :func:`attempts`. ``subject`` tells the error what is written."""
+    end_s = steady_s() + timeout_ms / 1000
+    number = 0
+    while number < _ATTEMPTS_MIN or steady_s() < end_s:
+        yield
+        number += 1
+    raise Conflict(
+        f"Other processes changed {subject} during each of {number:,} attempts to write it. "
+        "Try again, or keep a value that changes so often in cache.incr()."
+    )
+
+
+@dataclass(slots=True)
+class Write:
+    """The change of one object.
+
+    Attributes:
+        old: its record as it was read.
+        payload: the payload of its new record; None deletes the object.
+        old_entries, new_entries: its entries before and after the change, in the indexes that the change concerns.
+        owners: for the unique ones of these, the key of the object that has the entry just before the change.
+    """
+
+    key: bytes
+    old: bytes | None
+    payload: bytes | None
+    expire: Expire
+    old_entries: dict[bytes, Index]
+    new_entries: dict[bytes, Index]
+    owners: dict[bytes, bytes | None]
+
+
+@dataclass(slots=True)
+class Writer:
+    """Applies one edit to some objects.
+
+    Attributes:
+        edit: is called again for an object that another process changes meanwhile.
+        timeout_of: gives the timeout by the object's key, or :data:`UNSET`. None for maintenance, which keeps deadlines.
+        on_stored: is called with each write and its new record, which is None if it has expired already.
+        tolerates_duplicates: leave a unique entry to the object that has it, and skip the checks. Objects may be older than
+            a constraint.
+    """
+
+    storage: Storage
+    edit: Edit
+    timeout_of: Callable[[bytes], object] | None = None
+    on_stored: Callable[[Write, bytes | None], None] | None = None
+    tolerates_duplicates: bool = False
+
+    def run(self, records: Iterable[tuple[bytes, bytes | None]], size: int = BLOCK_OBJECTS) -> Steps[int]:
+        """Edit objects, given by key and the record that they are believed to have. Returns how many were written.
+
+        A block has at most ``size`` objects. All objects are checked before the first block is written.
+        """
+        is_maintenance = self.timeout_of is None
+        if not is_maintenance and (transaction := transaction_for_write(self.storage)):
+            return (yield from self._run_in(transaction, [key for key, _ in records]))
+        state = yield from self.storage.schema.for_writing()
+        writes = yield from self._plan_writes(state, list(records))
+        blocks = list(_split_into_blocks(writes, size))
+        if len(blocks) > 1 and any(write.payload for write in writes):
+            # A taken key or unique value must be found before the first block is written.
+            writes = yield from self._refresh_writes(state, writes, only_new=True)
+            blocks = list(_split_into_blocks(writes, size))
+        else:
+            # Nothing needs to be read first: the conditions of a block check the assumed owners.
+            self._assign_owners(state, writes, {})
+        return (yield from self._write_blocks(state, blocks))
+
+    def _plan_writes(self, state: IndexState, records: list[tuple[bytes, bytes | None]]) -> Steps[list[Write]]:
+        """Plan the writes by the believed records. A refusal counts only if the current records cause it too."""
+        try:
+            return [write for key, old in records if (write := self._plan_write(state, key, old))]
+        except (CheckViolation, ConstraintViolation):  # F("left") - 1 may have been computed from an outdated value
+            if not any(old for _, old in records):
+                raise
+        keys = [key for key, _ in records]
+        current_records = zip(keys, (yield from self.storage.read_many(keys)), strict=True)
+        return [write for key, old in current_records if (write := self._plan_write(state, key, old))]
+
+    def _run_in(self, transaction: Transaction, keys: list[bytes]) -> Steps[int]:
+        """Edit objects as a transaction sees them, and add all the writes to it, or none."""
+        storage = self.storage
+        state = yield from storage.schema.for_writing()
+        # The indexes may be incomplete by the time of the commit, so a deletion must not assume that it owns its entries.
+        state = state._replace(is_verified=False)
+        samples = None
+        while samples is None:  # another task of the block may write one of the objects while this one waits for a read
+            records = yield from transaction.read(list(map(storage.record_key, keys)), is_for_write=True)
+            keys_and_records = zip(keys, records, strict=True)
+            writes = [write for key, old in keys_and_records if (write := self._plan_write(state, key, old))]
+            if not writes:
+                return 0
+            for write in writes:
+                write.expire = transaction.view.original_expiry(storage.record_key(write.key), write.expire)
+            yield from self._read_owners(state, writes, transaction)
+            samples = transaction.apply(storage, state, self._atomic_call(state, writes))
+        note_write(storage)
+        if is_watched(storage) and (invalidation := invalidation_of(storage, _changes_of(writes))):
+            transaction.append(transaction.announcements, invalidation)
+        self._call_on_stored(writes, samples)
+        return len(writes)
+
+    def _write_blocks(self, state: IndexState, blocks: list[list[Write]]) -> Steps[int]:
+        if len(blocks) == 1:  # Fast path: a single save needs no count.
+            return (yield from self._write_block(state, blocks[0]))
+        with partial_write(self.storage) as progress:
+            for block in blocks:
+                progress.done += yield from self._write_block(state, block)
+        return progress.done
+
+    def _plan_write(self, state: IndexState, key: bytes, old: bytes | None) -> Write | None:
+        """Apply the edit to one object, and work out its new record and entries. Returns None if the edit skips it.
+
+        ``old`` is the object's record, or None if it has none.
+        """
+        storage = self.storage
+        stored_data = None if old is None else storage.data_of(old)
+        # With upgrades, renames and the defaults of new fields. This is the same dict if the data is up to date.
+        current_data = None if stored_data is None else storage.up_to_date_data(stored_data)
+        new_data = self.edit(key, old, current_data)
+        if new_data is None:
+            return None
+        if storage.meta.checks and new_data is not DELETE:
+            self._enforce_checks(new_data)
+        timeout = UNSET if self.timeout_of is None else self.timeout_of(key)
+        # Meta.renew_timeout applies to the site's own writes, and not to maintenance.
+        if timeout is UNSET and self.timeout_of is not None and storage.meta.renew_timeout:
+            timeout = storage.meta.timeout
+        indexes: Iterable[Index] = storage.meta.indexes.values()
+        old_entries = {}
+        if current_data is not None and stored_data is not None:
+            # With the same deadline, only the entries of changed values and of incomplete indexes need a write.
+            if new_data is not DELETE and current_data is stored_data and timeout is UNSET:
+                indexes = [
+                    index
+                    for index in indexes
+                    if index.values_of(new_data) != index.values_of(stored_data) or index.name not in state.ready
+                ]
+            old_entries = _stored_entries(indexes, stored_data, key)
+            if current_data is not stored_data:  # an object of an earlier definition may have entries for either form
+                old_entries |= _stored_entries(indexes, current_data, key)
+        if new_data is DELETE:
+            return Write(key, old, None, None, old_entries, {}, {})
+        new_entries = {entry: index for index in indexes if (entry := index.entry(new_data, key))}
+        return Write(key, old, storage.pack(new_data), storage.expire_of(timeout, old), old_entries, new_entries, {})
+
+    def _enforce_checks(self, data: Data) -> None:
+        # Maintenance keeps older objects that violate a check. keyspace_reindex lists them.
+        if self.timeout_of is not None and not self.tolerates_duplicates:
+            enforce_checks(self.storage, data)
+
+    def _assign_owners(self, state: IndexState, writes: list[Write], owners: dict[bytes, bytes | None]) -> None:
+        """Fill in ``write.owners``: which object must hold each unique entry just before that write.
+
+        The writes are followed in order, so an object may take a value that an earlier one gave up.
+
+        Arguments:
+            owners: the owners as read from the store, which this updates. Other entries are assumed to be correct; the
+                block's conditions check that.
+        Raises:
+            DuplicateValue: another object has a value.
+        """
+        unique = {name for name, index in self.storage.meta.indexes.items() if index.unique}
+        if not unique:
+            return
+        # Fast path: in a complete index, an object that is deleted owns its entry.
+        are_complete = unique <= state.ready and state.is_verified
+        # A write without a payload is a deletion.
+        if are_complete and not any(write.payload for write in writes):
+            return
+        for write in writes:
+            for entry, index in (write.old_entries | write.new_entries).items():
+                if not index.unique:
+                    continue
+                assumed_owner = write.key if entry in write.old_entries else None
+                owner = write.owners[entry] = owners.get(entry, assumed_owner)
+                if owner is None or owner == write.key:
+                    # The entry is free or this object's own. Later writes see it as this write leaves it.
+                    owners[entry] = write.key if entry in write.new_entries else None
+                # Another object holds the entry. That is an error only if this write needs it.
+                elif write.payload and entry in write.new_entries and not self.tolerates_duplicates:
+                    raise self.storage.duplicate_error(self.storage.data_of_payload(write.payload), index)
+
+    def _refresh_writes(
+        self, state: IndexState, writes: list[Write], only_new: bool = False, replan: bool = False
+    ) -> Steps[list[Write]]:
+        """Read the records and the unique entries of some writes, and return the writes as they must be now.
+
+        A write whose record has changed is planned again, and dropped if the edit now skips its object.
+
+        Arguments:
+            only_new: read only the records of the objects that are believed not to exist.
+            replan: plan all writes again, because the schema has changed.
+        """
+        keys = [write.key for write in writes if write.old is None or not only_new]
+        stored_records = yield from self.storage.read_many(keys)
+        records = dict(zip(keys, stored_records, strict=True))
+        refreshed = []
+        for write in writes:
+            record = records.get(write.key, write.old)
+            if record == write.old and not replan:
+                refreshed.append(write)
+            elif replanned := self._plan_write(state, write.key, record):
+                refreshed.append(replanned)
+        yield from self._read_owners(state, refreshed)
+        return refreshed
+
+    def _read_owners(
+        self, state: IndexState, writes: list[Write], transaction: Transaction | None = None
+    ) -> Steps[None]:
+        """Read the unique entries of some writes, and fill in ``write.owners``. Raises DuplicateValue."""
+        entries = [
+            entry
+            for write in writes
+            for entry, index in (write.old_entries | write.new_entries).items()
+            if index.unique
+        ]
+        while True:
+            # A transaction guards the entries only once they are clean, since deleting one would break its guard.
+            rows = (yield from transaction.view.fetch(entries)) if transaction else []
+            records = [row.visible for row in rows] if transaction else (yield from self.storage.read_keys(entries))
+            owners = {entry: record and payload_of(record) for entry, record in zip(entries, records, strict=True)}
+            if not (yield from self._drop_blocking_orphans(writes, owners)):
+                break
+        if transaction:
+            with transaction.lock:
+                transaction.view.guard(rows, is_for_write=True)
+        self._assign_owners(state, writes, owners)
+
+    def _drop_blocking_orphans(self, writes: list[Write], owners: dict[bytes, bytes | None]) -> Steps[bool]:
+        """Delete the needed entries whose objects no longer have those values. Returns whether there were any.
+
+        A class without the index leaves them behind, as when it cancels an order during a deploy.
+        """
+        unhindering_owners = {None, *(write.key for write in writes)}
+        needed_entries = (entry for write in writes for entry in write.new_entries)
+        has_dropped = False
+        for entry in needed_entries:
+            if owners.get(entry) in unhindering_owners:
+                continue
+            if not (yield from self.storage.schema.drop_if_orphan(entry)):
+                break  # a real duplicate decides the outcome
+            has_dropped = True
+        return has_dropped
+
+    def _write_block(self, state: IndexState, writes: list[Write]) -> Steps[int]:
+        """Write one block, and retry until its conditions hold. Returns the number of objects that were written.
+
+        After a failed attempt, the records are read again. Unless the schema was the cause or all objects are new, a
+        block of several objects is then split in halves. A single object that keeps losing to other writers pauses
+        before its next attempt.
+        """
+        schema = self.storage.schema
+        losses = 0
+        attempt_began_s = 0.0
+        for _ in attempts(self.storage):
+            call = self._atomic_call(state, writes)
+            if self.timeout_of is not None and is_watched(
+                self.storage
+            ):  # maintenance changes nothing that the site reads
+                call = with_invalidation(self.storage, call, _changes_of(writes))
+            done, result = yield call
+            if done:
+                if self.timeout_of is not None:  # the site's own code has made this write, and not maintenance
+                    note_write(self.storage)
+                # With on_stored, the block's last call has read back the new revision and deadlines.
+                with_short_interval(self._call_on_stored, writes, result[-1])
+                break
+            # The result is now the position of the condition that failed. Those of the schema come first.
+            has_schema_changed = result < len(state.conditions)
+            if has_schema_changed:
+                schema.forget()
+                state = yield from schema.for_writing()
+            elif len(writes) == 1:
+                losses += 1
+                if pause_s := pause_after_loss_s(losses, attempt_s=steady_s() - attempt_began_s):
+                    yield Sleep(pause_s)
+            attempt_began_s = steady_s()
+            writes = yield from self._refresh_writes(state, writes, replan=has_schema_changed)
+            if not writes:
+                break
+            if has_schema_changed or len(writes) == 1:
+                continue
+            if any(write.old for write in writes):  # a busy object must not hold up the others
+                half = len(writes) // 2
+                return (yield from self._write_blocks(state, [writes[:half], writes[half:]]))
+        return len(writes)
+
+    def _atomic_call(self, state: IndexState, writes: list[Write]) -> Call:
+        """Return the ``atomic`` call that applies some writes.
+
+        Its conditions are those of the schema, then that each record is unchanged, then that each unique entry has its
+        expected owner. Its calls delete the obsolete keys, and then store records and entries, with one call for each
+        expiry.
+        """
+        database = self.storage.database
+        prefix = self.storage.meta.record_prefix
+        conditions = list(state.conditions)
+        conditions += [(database, unchanged(prefix + write.key, write.old)) for write in writes]
+        expected_owners: dict[bytes, bytes | None] = {}  # the owner of each unique entry before the block
+        deleted_keys: list[bytes] = []
+        pairs_by_expiry: dict[Expire, list[tuple[bytes, Value]]] = {}
+        for write in writes:
+            key = write.key
+            old_entries, new_entries = write.old_entries, write.new_entries
+            for entry, owner in write.owners.items():
+                # Conditions are checked before the block, so only the first write of an entry counts.
+                expected_owners.setdefault(entry, owner)
+                if owner not in (None, key):  # a tolerated duplicate: the entry stays with its owner
+                    old_entries, new_entries = old_entries.copy(), new_entries.copy()
+                    old_entries.pop(entry, None)
+                    new_entries.pop(entry, None)
+            # Delete the old entries that the object no longer has.
+            deleted_keys += old_entries.keys() - new_entries if new_entries else old_entries
+            if write.payload is None:
+                deleted_keys.append(prefix + key)
+            else:
+                pairs = pairs_by_expiry.setdefault(write.expire, [])
+                # A value is (type, flags, payload).
+                pairs.append((prefix + key, (RECORD_TAG, 0, write.payload)))
+                pairs += [(entry, (ENTRY_TAG, 0, key)) for entry in new_entries]
+        for entry, owner in expected_owners.items():
+            conditions.append((database, ("absent", entry) if owner is None else ("value", entry, None, owner)))
+        # Sorted writes fill the store's pages best.
+        calls: list[Call] = [("delete_many", database, sorted(deleted_keys))] if deleted_keys else []
+        calls += [("set_many", database, sorted(pairs), expire) for expire, pairs in pairs_by_expiry.items()]
+        # on_stored needs the new revision and deadline, which all keys with one expiry share. So read back the last key
+        # of each expiry. If its object has entries, that is one of them, which is smaller than the record.
+        if self.on_stored is not None:
+            last_pairs = [pairs[-1] for pairs in pairs_by_expiry.values()]
+            calls.append(("get_many", database, [key for key, _ in last_pairs]))
+        return "atomic", conditions, calls
+
+    def _call_on_stored(self, writes: list[Write], samples: list[bytes | None]) -> None:
+        """Call ``on_stored`` for each write with its new record, which is built from its payload instead of being read.
+
+        The keys of a block that have one expiry share their revision and deadline. ``samples`` has the record of one
+        such key for each expiry, or None if it has expired already.
+        """
+        if self.on_stored is None:
+            return
+        expiries = dict.fromkeys(write.expire for write in writes)  # _atomic_call() has read one sample for each
+        by_expiry = dict(zip(expiries, samples, strict=True))
+        for write in writes:
+            record = None
+            if (sample := by_expiry[write.expire]) and write.payload:
+                record = make_record(write.payload, sample)
+            self.on_stored(write, record)
+
+
+def enforce_checks(storage: Storage, data: Data) -> None:
+    """Raise CheckViolation if an object's data fails one of its model's checks."""
+    for check in storage.meta.checks:
+        if check.is_violated_by(data):
+            raise check.violation(storage.meta.label, data)
+
+
+def pause_after_loss_s(losses: int, attempt_s: float) -> float:
+    """Return how long a writer waits after it has lost so often, in attempts that take so long."""
+    # The first loss is retried at once. After many, the writer stops pausing, to get ahead of later ones.
+    if losses not in _PAUSED_LOSSES:
+        return 0.0
+    longest_s = min(_PAUSE_ATTEMPTS_MAX * attempt_s, _PAUSE_S_MAX)
+    return _RANDOM.uniform(0, longest_s)
+
+
+def make_record(payload: bytes, like: bytes) -> bytes:
+    """Return the record of an object, with the revision and the deadline of another record."""
+    _, _, _, revision, deadline_ms, _ = unpack_header(like)
+    return pack_header(RECORD_TAG, 0, crc32(payload), revision, deadline_ms, 0) + payload
+
+
+def _changes_of(writes: list[Write]) -> list[Change]:
+    return [(write.old, write.payload) for write in writes]
+
+
+def _stored_entries(indexes: Iterable[Index], data: Data, key: bytes) -> dict[bytes, Index]:
+    entries = {}
+    for index in indexes:
+        try:
+            if entry := index.entry(data, key):
+                entries[entry] = index
+        except (KeyError, InvalidArgument, ModelChanged):
+            pass  # written by another definition of the model, so it has no such entry
+    return entries
+
+
+def _split_into_blocks(writes: list[Write], size: int) -> Iterator[list[Write]]:
+    """Split writes into blocks of at most ``size`` objects. A block also ends once it has many bytes or keys."""
+    start = total_bytes = key_count = 0
+    for end, write in enumerate(writes, 1):
+        total_bytes += len(write.payload or b"")
+        key_count += 1 + len(write.old_entries) + len(write.new_entries)
+        is_large = total_bytes >= _BLOCK_BYTES or key_count >= BLOCK_KEYS
+        if is_large or end - start >= size or end == len(writes):
+            yield writes[start:end]
+            start = end
+            total_bytes = key_count = 0

@@ -1,1 +1,0 @@
-"""Tests of how objects and their indexes are stored, changed and repaired."""

@@ -1,0 +1,53 @@
+"""The pages about models describe every command and every kind of drift. The API reference lists the flags."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from django.core.management import load_command_class
+from django.core.management.base import BaseCommand
+
+from django_keyspace.kv.upkeep import index_repair
+
+DOCS = Path(__file__).parents[3] / "docs"
+PAGE = "".join((DOCS / name).read_text(encoding="utf-8") for name in ("start/models.md", "reference/model-rules.md"))
+COMMANDS = {
+    "keyspace_reindex": {"--using", "--all", "--mark", "--discard", "--dry-run", "--keep", "--narrow"},
+    "keyspace_check_models": {"--using", "--fix", "--json"},
+    "keyspace_dump_models": {"--using", "--output", "-o"},
+    "keyspace_load_models": {
+        "--using",
+        "--keep-existing",
+        "--ignorenonexistent",
+        "-i",
+        "--mark",
+        "--yes",
+        "--no-input",
+        "--noinput",
+    },
+}
+
+
+@pytest.mark.parametrize("name", COMMANDS)
+def test_every_command_has_its_flags_and_a_section(name: str) -> None:
+    parser = load_command_class("django_keyspace", name).create_parser("manage.py", name)
+    django_flags = BaseCommand().create_parser("manage.py", "x")._option_string_actions
+    own = {flag for flag in parser._option_string_actions if flag not in django_flags} - {"--alias"}  # is --using
+    assert own == COMMANDS[name]
+    assert any(name in line.split() for line in PAGE.splitlines() if line.startswith("### "))
+
+
+def test_every_kind_of_drift_is_documented() -> None:
+    kinds = {
+        index_repair.MISSING,
+        index_repair.WRONG,
+        index_repair.DEADLINE,
+        index_repair.ORPHAN,
+        index_repair.UNREADABLE,
+        index_repair.DUPLICATE,
+        index_repair.UNFILLED,
+        index_repair.MISPLACED,
+    }
+    assert len(kinds) == 8
+    assert [kind for kind in kinds if f"| `{kind}` |" not in PAGE] == []
