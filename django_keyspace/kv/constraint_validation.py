@@ -8,16 +8,17 @@ from typing import TYPE_CHECKING, Any
 from django.core.exceptions import NON_FIELD_ERRORS, ValidationError
 
 from django_keyspace.exceptions import InvalidArgument
-from django_keyspace.kv.access.transaction import transaction_on
+from django_keyspace.kv.access.choice import access_to
+from django_keyspace.kv.access.storage import Storage
+from django_keyspace.kv.codec.initial_values import initial_stored_value
 from django_keyspace.kv.constraints import Constraint
 from django_keyspace.kv.expressions import is_expression
+from django_keyspace.kv.meta_options import Options
 from django_keyspace.kv.queryset import QuerySet
 from django_keyspace.operations.steps import Steps
 from django_keyspace.store.records.record import payload_of
 
 if TYPE_CHECKING:
-    from django_keyspace.kv.access.storage import Storage
-    from django_keyspace.kv.meta_options import Options
     from django_keyspace.kv.model import Model
 
 
@@ -65,7 +66,7 @@ def has_duplicate(obj: Model, names: Iterable[str], *conditions: Any) -> bool:
     if any(value is None or is_expression(value) for value in values.values()):
         return False
     try:
-        own_key = obj._own_storage().key_as_read(obj)
+        own_key = obj._own_storage().codec.key_as_read(obj)
         # One match may be this object itself, so two are enough to find another.
         matches = QuerySet[Any](type(obj), obj._state.db).filter(*conditions, **values)[:2]
         return any(other.key_bytes() != own_key for other in matches)
@@ -91,16 +92,15 @@ def _is_violated(obj: Model, constraint: Constraint, names: Iterable[str]) -> bo
         return has_duplicate(obj, constraint.field_names, constraint.declared.condition)
     # A query cannot use this index, and might have to scan.
     owner = storage._run(_owner_of(storage, entry))
-    return owner is not None and owner != storage.key_as_read(obj)
+    return owner is not None and owner != storage.codec.key_as_read(obj)
 
 
 def _stored_value(storage: Storage, obj: Model, name: str) -> object:
     plan = storage.meta.plans[name]
     value = getattr(obj, plan.attname)
-    return None if value is None else storage._initial_stored_value(plan, value, {})
+    return None if value is None else initial_stored_value(storage.model, plan, value, {})
 
 
 def _owner_of(storage: Storage, entry: bytes) -> Steps[bytes | None]:
-    transaction = transaction_on(storage.alias)
-    (record,) = yield from (transaction.read([entry]) if transaction else storage.read_keys([entry]))
+    (record,) = yield from access_to(storage).read([entry])
     return None if record is None else payload_of(record)

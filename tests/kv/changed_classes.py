@@ -32,4 +32,4 @@ def erase(model: Any, prefix: bytes) -> None:
 
 def records(model: Any) -> list[dict[str, Any]]:
     storage = model._storage()
-    return [storage.data_of(record) for rows in storage.pages(model._meta.record_prefix) for _, record in rows]
+    return [storage.codec.data_of(record) for rows in storage.pages(model._meta.record_prefix) for _, record in rows]

@@ -25,7 +25,7 @@ def drift(engine: Any, model: Any, using: str | None = None) -> list[str]:
     wanted: dict[bytes, tuple[bytes, int]] = {}
     for key, record in listed(engine, storage.database, meta.record_prefix).items():
         key_bytes = key[len(meta.record_prefix) :]
-        for entry in storage.entries(storage.current_data(record), key_bytes):
+        for entry in storage.codec.entries(storage.codec.current_data(record), key_bytes):
             wanted[entry] = (key_bytes, unpack_header(record)[4])
     found: dict[bytes, tuple[bytes, int]] = {}
     for index in meta.indexes.values():

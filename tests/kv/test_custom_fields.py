@@ -34,7 +34,7 @@ def alone(only_models: Any) -> None:
 
 def unmarked(model: Any) -> Any:
     """Make a model store its objects without the marks of this release, and return it."""
-    model._storage().schema.rules.plans = []
+    model._storage().codec.rules.plans = []
     return model
 
 
@@ -109,7 +109,7 @@ def test_a_field_with_a_column_of_another_type() -> None:
     )
     model = define(x=backwards(db_default=DAY))
     obj = model.objects.create()
-    assert model._storage().data_of(obj._state.record)["x"] == b"92-20-4202" and model.objects.get().x == DAY
+    assert model._storage().codec.data_of(obj._state.record)["x"] == b"92-20-4202" and model.objects.get().x == DAY
 
 
 @pytest.mark.parametrize("hooks", [(), (lambda value: value,) * 2], ids=["inherited", "own"])
@@ -195,7 +195,7 @@ def test_values_that_release_0_2_0_stored(
     monkeypatch.setattr(old._meta.plans["x"], "stored", lambda value: stored)
     monkeypatch.setattr(old._meta.plans["x"], "column", lambda stored: column)
     old.objects.create(x=value)
-    erase(old, old._storage().schema.fields.key)
+    erase(old, old._storage().codec.fields.key)
     items = define(x=field(**{option: True})).objects
     with pytest.raises(kv.ModelChanged, match="keyspace_reindex"):
         items.get()
@@ -227,14 +227,14 @@ def old_keys(hook: str, convert: Any, *keys: str, load: Any = None) -> Any:
     """Store keys as release 0.2.0 did, and return the model whose hook that release ignored."""
     old = unmarked(define(x=custom(f.TextField, str)(primary_key=True)))
     old.objects.bulk_create(old(x=key) for key in keys)
-    erase(old, old._storage().schema.fields.key)
+    erase(old, old._storage().codec.fields.key)
     field = custom(f.TextField, str, load, **{hook: lambda self, value, *_, **__: convert(value)})
     return define(x=field(primary_key=True))
 
 
 @pytest.mark.parametrize("convert", [str.lower, lambda text: f"#{text.lower()}"], ids=["normalizing", "irreversible"])
 def test_old_keys_that_a_hook_would_change_are_not_duplicated(convert: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("django_keyspace.kv.access.storage.PAGE_ROWS", 1)
+    monkeypatch.setattr("django_keyspace.kv.committed.PAGE_ROWS", 1)
     model, moves = old_keys("get_db_prep_value", convert, "1", "Ada", "Bo"), [key_migration._move] * 2
     with pytest.raises(kv.ModelChanged, match="keyspace_reindex"):
         model(x="Ada").save()
@@ -283,7 +283,7 @@ def test_an_index_of_numbers_as_text_is_rebuilt(monkeypatch: pytest.MonkeyPatch)
     old = define(x=custom(f.IntegerField, str)(db_index=True))
     monkeypatch.setattr(old._meta.plans["x"], "column", lambda stored: stored)
     old.objects.bulk_create([old(x=10), old(x=9)])
-    erase(old, old._storage().schema.fields.key)
+    erase(old, old._storage().codec.fields.key)
     model = define(x=custom(f.IntegerField, str)(db_index=True))
     for is_rebuilt in (False, True):
         found = model.objects.filter(x__gt=1).order_by("x")

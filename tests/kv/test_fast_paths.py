@@ -110,7 +110,7 @@ def test_a_get_by_key_finds_what_a_query_finds(
 def test_a_page_is_unpacked_as_its_records_are(payload: bytes) -> None:
     storage = define(x=f.TextField())._storage()
     records = [bytes(HEADER_BYTES) + each for each in (msgpack.packb({"x": "a"}), payload, msgpack.packb({}))]
-    assert outcome(storage.data_of_many, records) == outcome(lambda: list(map(storage.data_of, records)))
+    assert outcome(storage.codec.data_of_many, records) == outcome(lambda: list(map(storage.codec.data_of, records)))
 
 
 @pytest.mark.parametrize("uses_zones", [True, False])

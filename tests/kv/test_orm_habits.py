@@ -228,8 +228,8 @@ def test_retries_are_bounded(monkeypatch: pytest.MonkeyPatch, settings: Any) -> 
 def test_small_answers_read_few_objects(monkeypatch: pytest.MonkeyPatch) -> None:
     players, storage, read = Player.objects, Player._storage(), []
     players.bulk_create(Player(name=n, score=n // 2, team=n // 10, active=n % 4 > 0) for n in range(1, 3_001))
-    unpack, keys = storage.unpack, players.values_list("pk", flat=True)
-    monkeypatch.setattr(storage, "unpack", lambda payload: read.append(payload) or unpack(payload))
+    unpack, keys = storage.codec.unpack, players.values_list("pk", flat=True)
+    monkeypatch.setattr(storage.codec, "unpack", lambda payload: read.append(payload) or unpack(payload))
     for query, wanted in [
         (lambda: list(keys.order_by("-score", "id")[:3]), [3000, 2998, 2999]),
         (lambda: list(keys.order_by("-active", "id")[:4]), [1, 2, 3, 5]),

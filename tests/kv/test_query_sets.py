@@ -18,7 +18,7 @@ from django.db import models as f
 from django.test import override_settings
 
 from django_keyspace import kv
-from django_keyspace.kv.writes.indexed_writes import ENTRY_TAG
+from django_keyspace.kv.codec.codec import ENTRY_TAG
 from tests.contract.engines import Place
 from tests.kv.conftest import settings_of
 from tests.kv.samples import DAY, FIRST, Note, Person, people
@@ -386,7 +386,7 @@ def test_entries_of_gone_and_changed_records_are_not_found(alias: Place) -> None
     storage = Person._storage()
     index = Person._meta.indexes["seen"]
     gone = Person.objects.get(name="p00")
-    alias.engine.execute("delete", storage.database, storage.record_key(gone.key_bytes()))
+    alias.engine.execute("delete", storage.database, storage.meta.record_key(gone.key_bytes()))
     moved = Person.objects.get(name="p01")
     stray = index.entry({"seen": FIRST - DAY}, moved.key_bytes())
     alias.engine.execute("set", storage.database, stray, (ENTRY_TAG, 0, moved.key_bytes()), None, "always")
@@ -402,7 +402,7 @@ def test_expired_objects_are_not_found(alias: Place) -> None:
     brief = Person.objects.get(name="p01")
     brief.touch(timedelta(milliseconds=1))
     # Time passes until the record is gone: no sleep of a fixed length decides.
-    while alias.engine.execute("get", storage.database, storage.record_key(brief.key_bytes())) is not None:
+    while alias.engine.execute("get", storage.database, storage.meta.record_key(brief.key_bytes())) is not None:
         pass
     everyone = ["p00", "p02", "p03"]
     for query in (Person.objects.all(), Person.objects.order_by("seen"), Person.objects.order_by("city", "age")):

@@ -15,23 +15,18 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
-from django.core.cache import caches
-
-from django_keyspace.backend.direct_writes import is_guarded, write_guards
 from django_keyspace.backend.sync_async.shielding import call_in_thread
 from django_keyspace.backend.tagging import computations
 from django_keyspace.backend.tagging.transactions import Invalidate, ObjectTransaction, watch
-from django_keyspace.exceptions import InvalidArgument, NotSupported, UnknownOutcome
+from django_keyspace.exceptions import InvalidArgument, UnknownOutcome
 from django_keyspace.kv.access.object_states import ObjectStates
+from django_keyspace.kv.access.storage import Storage
 from django_keyspace.kv.access.view import View
+from django_keyspace.kv.schema.index_status import IndexState
 from django_keyspace.operations import Call
 from django_keyspace.operations.steps import Steps
-
-if TYPE_CHECKING:
-    from django_keyspace.kv.access.storage import Storage
-    from django_keyspace.kv.schema.index_status import IndexState
 
 T = TypeVar("T")
 
@@ -85,31 +80,9 @@ def open_transaction() -> Transaction | None:
     return transaction if is_inside and transaction.process_id == os.getpid() else None
 
 
-def transaction_on(alias: str) -> Transaction | None:
-    """Return the transaction that the reads of an alias belong to, or None."""
-    transaction = open_transaction()
-    return transaction if transaction is not None and transaction.alias == alias else None
-
-
-def transaction_for_write(storage: Storage) -> Transaction | None:
-    """Return the transaction that a write joins, or None. Raises NotSupported if the write would escape a block."""
-    transaction = open_transaction()
-    if transaction is not None and transaction.alias != storage.alias:
-        raise NotSupported(
-            f"{storage.meta.label} would be written to {storage.alias!r} inside kv.atomic(using={transaction.alias!r}), "
-            "and would not be part of that block. Give the block that alias, or write the object after it."
-        )
-    if transaction is None and write_guards() and is_guarded(caches[storage.alias]):
-        raise NotSupported(
-            f"{storage.meta.label} would be written inside cache.atomic(), and would not be part of that block. "
-            f"Use kv.atomic(using={storage.alias!r}), which takes both objects and keys."
-        )
-    return transaction
-
-
 def planned_schema(storage: Storage, state: IndexState) -> PlannedSchema:
     """Return the schema by which this process would plan a write now."""
-    stored_names = storage.schema.fields.as_stored(dict.fromkeys(storage.meta.plans))
+    stored_names = storage.codec.fields.as_stored(dict.fromkeys(storage.meta.plans))
     return PlannedSchema(state, list(stored_names))
 
 

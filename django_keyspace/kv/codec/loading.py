@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any
 
 from django.db.models.signals import post_init, pre_init
@@ -12,15 +12,9 @@ from django_keyspace._utils.signatures import signature_of
 from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.kv.django_internals import ModelHooks, own_receivers
 
-FromDb = Callable[[str, Sequence[str], Sequence[Any]], Any]
-
 
 class Loading:
-    """How the objects of a model are made from their values.
-
-    Attributes:
-        from_db: the model's ``from_db``, or the inherited one if the site uses that name for something else.
-    """
+    """How the objects of a model are made from their values."""
 
     def __init__(self, model: Any) -> None:
         """Find out whether the site overrides anything that must run when an object is loaded.
@@ -36,11 +30,6 @@ class Loading:
             for name in ("__init__", "__setattr__", "from_db")
             if any(name in vars(base) for base in model.__mro__ if base not in kv_model.__mro__)
         }
-        self.from_db: FromDb = model.from_db
-        # The site's from_db() cannot be called like Django's, so it has another purpose. Use that of kv.Model.
-        if "from_db" in overridden and not _is_from_db(model):
-            overridden.remove("from_db")
-            self.from_db = vars(kv_model)["from_db"].__get__(None, model)
         meta = model._meta
         calls_init = "from_db" not in overridden and not meta.plain_loading
         if calls_init and not _takes_positions(model.__init__, 1 + len(meta.fields)):
@@ -56,12 +45,6 @@ class Loading:
         if not (self._has_hooks or post_init.receivers or pre_init.receivers) or model._meta.plain_loading:
             return True
         return not (self._has_hooks or own_receivers(post_init, model) or own_receivers(pre_init, model))
-
-
-def _is_from_db(model: Any) -> bool:
-    """Return True if a model's ``from_db`` can be called like Django's. A field may have the name, too."""
-    is_of_class = isinstance(inspect.getattr_static(model, "from_db"), classmethod | staticmethod)
-    return is_of_class and _takes_positions(model.from_db, 3)
 
 
 def _takes_positions(function: Callable[..., object], count: int) -> bool:

@@ -11,10 +11,10 @@ from django_keyspace.kv.queries.resolver import Wrapper
 from django_keyspace.kv.queries.terms import Column, Constant, Current, Function, Subquery, Term
 
 if TYPE_CHECKING:
-    from django_keyspace.kv.meta_options import Options
+    from django_keyspace.kv.model import Model
 
 
-def keys_of(meta: Options, term: Term) -> list[Term]:
+def keys_of(model: type[Model], term: Term) -> list[Term]:
     """Return what must be equal within a group, for a term to have one value there.
 
     These are its largest parts without an aggregate: ``Max("a") + F("b") / 10`` needs ``F("b") / 10``. A condition
@@ -23,28 +23,28 @@ def keys_of(meta: Options, term: Term) -> list[Term]:
     if isinstance(term, Reduction | NoneGuard) or _never_groups(term):
         return []
     if isinstance(term, Condition):
-        return [Column(term.field, meta.plans[term.field].kind)]
+        return [Column(term.field, model._meta.plans[term.field].kind)]
     if _is_condition(term) or reductions_of([term]):
-        return [key for child in term.children for key in keys_of(meta, child)]
+        return [key for child in term.children for key in keys_of(model, child)]
     return [term]
 
 
-def keys_of_columns(meta: Options, columns: Iterable[Term]) -> list[Term]:
+def keys_of_columns(model: type[Model], columns: Iterable[Term]) -> list[Term]:
     """Return the keys for the columns that are selected when an aggregate is added. Here a condition counts as a whole."""
     keys = []
     for term in columns:
         is_whole = _is_condition(term) and not reductions_of([term])
-        keys += [term] if is_whole else keys_of(meta, term)
+        keys += [term] if is_whole else keys_of(model, term)
     return keys
 
 
-def columns_outside(meta: Options, term: Term, selected: Collection[Term]) -> list[Term]:
+def columns_outside(model: type[Model], term: Term, selected: Collection[Term]) -> list[Term]:
     """Return the fields that a term reads, other than through the selected terms."""
     if term in selected:
         return []
     if term.children:
-        return [column for child in term.children for column in columns_outside(meta, child, selected)]
-    return [Column(name, meta.plans[name].kind) for name in term.fields()]
+        return [column for child in term.children for column in columns_outside(model, child, selected)]
+    return [Column(name, model._meta.plans[name].kind) for name in term.fields()]
 
 
 def without_repeats(keys: Iterable[Term]) -> list[Term]:

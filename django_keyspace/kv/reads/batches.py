@@ -8,14 +8,12 @@ from __future__ import annotations
 from collections.abc import Iterable
 from itertools import compress
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
+from django_keyspace.kv.codec.codec import Codec
+from django_keyspace.kv.queries.terms import Row, Term
 from django_keyspace.kv.reads.text_prefilter import candidates
-
-if TYPE_CHECKING:
-    from django_keyspace.kv.access.storage import Storage
-    from django_keyspace.kv.queries.terms import Row, Term
-    from django_keyspace.kv.records import Data, Found
+from django_keyspace.kv.records import Data, Found
 
 _BATCH_MIN: Final = 4
 """The minimum number of records for which a batch pays off."""
@@ -23,21 +21,20 @@ _PREFILTER_MIN: Final = 16
 """The minimum number of records for which the text prefilter pays off."""
 
 
-class Batch:
-    """The data of some objects."""
+class DecodedBatch:
+    """The data of some objects, as a ``Batch`` for terms."""
 
-    def __init__(self, storage: Storage, datas: list[Data]) -> None:
-        self._storage = storage
+    def __init__(self, codec: Codec, datas: list[Data]) -> None:
+        self._codec = codec
         self._objects_data = datas
         self._columns: dict[str, list[Any]] = {}
 
     @classmethod
-    def of(cls, storage: Storage, records: list[Found]) -> Batch:
+    def of(cls, codec: Codec, records: list[Found]) -> DecodedBatch:
         """Decode records."""
-        datas = storage.data_of_many(list(map(itemgetter(1), records)))
-        schema = storage.schema
-        is_plain = storage.meta.version == 1 and not schema.fields.has_renames and not schema.rules.plans
-        return cls(storage, datas if is_plain else list(map(storage.up_to_date_data, datas)))
+        datas = codec.data_of_many(list(map(itemgetter(1), records)))
+        is_plain = codec.meta.version == 1 and not codec.fields.has_renames and not codec.rules.plans
+        return cls(codec, datas if is_plain else list(map(codec.up_to_date_data, datas)))
 
     def __len__(self) -> int:
         return len(self._objects_data)
@@ -48,9 +45,9 @@ class Batch:
             try:
                 stored = list(map(itemgetter(name), self._objects_data))
             except KeyError:  # some objects are older than the field
-                self._objects_data = list(map(self._storage.up_to_date_data, self._objects_data))
+                self._objects_data = list(map(self._codec.up_to_date_data, self._objects_data))
                 stored = list(map(itemgetter(name), self._objects_data))
-            self._columns[name] = self._storage.meta.plans[name].columns(stored)
+            self._columns[name] = self._codec.meta.plans[name].columns(stored)
         return self._columns[name]
 
     def rows(self, names: Iterable[str]) -> list[Row]:
@@ -61,16 +58,16 @@ class Batch:
                 row[name] = value
         return rows
 
-    def where(self, mask: Iterable[object]) -> Batch:
+    def where(self, mask: Iterable[object]) -> DecodedBatch:
         """Return the objects for which the mask is true."""
-        return Batch(self._storage, list(compress(self._objects_data, mask)))
+        return DecodedBatch(self._codec, list(compress(self._objects_data, mask)))
 
 
-def matching(storage: Storage, condition: Term, records: list[Found]) -> list[Found]:
+def matching(codec: Codec, condition: Term, records: list[Found]) -> list[Found]:
     """Return the records that meet a condition."""
     if len(records) >= _PREFILTER_MIN:
-        records = candidates(storage, condition, records)
+        records = candidates(codec, condition, records)
     if len(records) < _BATCH_MIN:
-        passes = storage.evaluator(condition)
-        return [key_and_record for key_and_record in records if passes(storage.current_data(key_and_record[1]))]
-    return list(compress(records, condition.evaluate_many(Batch.of(storage, records))))
+        passes = codec.evaluator(condition)
+        return [key_and_record for key_and_record in records if passes(codec.current_data(key_and_record[1]))]
+    return list(compress(records, condition.evaluate_many(DecodedBatch.of(codec, records))))

@@ -12,25 +12,23 @@ plan. The keys of the results come from one read, so that objects which move in 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from django_keyspace.kv.access.transaction import Transaction, transaction_on
+from django_keyspace.kv.access.base import Access
+from django_keyspace.kv.access.storage import Storage
+from django_keyspace.kv.access.transaction_access import TransactionAccess
 from django_keyspace.kv.queries.terms import Order, Term
 from django_keyspace.kv.reads.guarded_reader import GuardedReader
 from django_keyspace.kv.reads.matches import FIRST_ROWS, KeyWalk, Listing, Matches
 from django_keyspace.kv.reads.paged_reader import EXACT_MAX
 from django_keyspace.kv.reads.planner import QueryPlan, make_plans, total_order
 from django_keyspace.kv.reads.range_sets import covering_plan
-from django_keyspace.kv.reads.scan_warning import ScanWarning as ScanWarning  # warning filters may name this path
 from django_keyspace.kv.reads.scans import cheapest, scan
 from django_keyspace.kv.reads.slices import Slice
 from django_keyspace.kv.records import Found
 from django_keyspace.operations import PAGE_ROWS_MAX
 from django_keyspace.operations.scan_questions import SMALL, UNLIMITED
 from django_keyspace.operations.steps import Steps
-
-if TYPE_CHECKING:
-    from django_keyspace.kv.access.storage import Storage
 
 _FEW: Final = 10
 """A count up to this is checked against the records, so that it agrees with ``get()`` even on a damaged index."""
@@ -43,7 +41,7 @@ _STREAMED_ROWS_MAX: Final = 5 * FIRST_ROWS
 
 
 class Cursor:
-    """The records of a query, in order and in pages.
+    """The committed records of a query, in order and in pages. :func:`open_cursor` makes it.
 
     Arguments:
         where, order: bound terms.
@@ -116,9 +114,6 @@ class Cursor:
             return None
         if self._matches is None:
             plans = yield from self._plans()
-            if transaction := transaction_on(self.storage.alias):
-                self._position = self._high
-                return (yield from self._read_in(transaction, plans))
             if self._is_slice_read_at_once():
                 self._position = self._high
                 return (yield from self._read_whole_slice(plans))
@@ -146,21 +141,6 @@ class Cursor:
         plan = yield from self._choose_plan(plans)
         return (yield from reader.read_by(plan))
 
-    def _read_in(self, transaction: Transaction, plans: list[QueryPlan]) -> Steps[list[Found]]:
-        """Return the whole slice as a transaction sees it. The fewer rows a plan passes, the rarer are conflicts."""
-        ordered_plan = next((plan for plan in plans if plan.is_ordered), None)
-        if ordered_plan is None or not self._order or self._high == UNLIMITED:
-            plan = yield from self._choose_plan(plans)
-        else:
-            # The ordered plan can stop early. If it passes objects that do not match, a small rival is better.
-            rivals = [plan for plan in plans if plan.is_narrowed and plan is not ordered_plan]
-            smallest = None
-            if rivals and ordered_plan.residual.children:
-                smallest, _ = yield from cheapest(self.storage, rivals, SMALL)
-            plan = smallest or ordered_plan
-        records = yield from GuardedReader(self.storage, transaction, plan, self._where, self._high).read()
-        return records[self._low :]
-
     def all(self) -> Steps[list[Found]]:
         """Return all remaining records."""
         records = []
@@ -173,8 +153,6 @@ class Cursor:
         plans = yield from self._plans()
         if self._high <= self._low:
             return 0
-        if transaction := transaction_on(self.storage.alias):
-            return len((yield from self._read_in(transaction, plans)))
         match_count = None
         # A count this small, such as that of exists(), is always taken from the records.
         if self._high <= _FEW:
@@ -248,3 +226,47 @@ class Cursor:
                 break
             match_count += len(page)
         return match_count
+
+
+class _GuardedCursor(Cursor):
+    """The records of a query as a transaction sees them. They come in one page, and the commit depends on them."""
+
+    def __init__(self, access: TransactionAccess, where: Term, order: Order, low: int, high: int | None) -> None:
+        super().__init__(access.storage, where, order, low, high)
+        self._transaction = access.transaction
+
+    def next_page(self) -> Steps[list[Found] | None]:
+        if max(self._position, self._low) >= self._high:
+            return None
+        plans = yield from self._plans()
+        self._position = self._high
+        return (yield from self._read_guarded(plans))
+
+    def count(self) -> Steps[int]:
+        plans = yield from self._plans()
+        if self._high <= self._low:
+            return 0
+        records = yield from self._read_guarded(plans)
+        return len(records)
+
+    def _read_guarded(self, plans: list[QueryPlan]) -> Steps[list[Found]]:
+        """Return the whole slice. The fewer rows a plan passes, the rarer are conflicts."""
+        ordered_plan = next((plan for plan in plans if plan.is_ordered), None)
+        if ordered_plan is None or not self._order or self._high == UNLIMITED:
+            plan = yield from self._choose_plan(plans)
+        else:
+            # The ordered plan can stop early. If it passes objects that do not match, a small rival is better.
+            rivals = [plan for plan in plans if plan.is_narrowed and plan is not ordered_plan]
+            smallest = None
+            if rivals and ordered_plan.residual.children:
+                smallest, _ = yield from cheapest(self.storage, rivals, SMALL)
+            plan = smallest or ordered_plan
+        records = yield from GuardedReader(self.storage, self._transaction, plan, self._where, self._high).read()
+        return records[self._low :]
+
+
+def open_cursor(access: Access, where: Term, order: Order = (), low: int = 0, high: int | None = None) -> Cursor:
+    """Return the cursor that reads a query through an access."""
+    if isinstance(access, TransactionAccess):
+        return _GuardedCursor(access, where, order, low, high)
+    return Cursor(access.storage, where, order, low, high)

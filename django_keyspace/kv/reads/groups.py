@@ -11,10 +11,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from decimal import Decimal
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from django_keyspace._utils.real_dates import REAL
-from django_keyspace.kv.access.transaction import transaction_on
+from django_keyspace.kv.access.base import Access
+from django_keyspace.kv.access.storage import Storage
 from django_keyspace.kv.queries.lookups import Condition, joined, operands
 from django_keyspace.kv.queries.terms import Column, Row, Sort, Term, fields_of
 from django_keyspace.kv.reads.matches import FIRST_ROWS, Listing
@@ -26,9 +27,6 @@ from django_keyspace.kv.records import Found
 from django_keyspace.operations.ordered_encoding import EXACT_BYTES, ordered
 from django_keyspace.operations.scan_questions import SMALL, UNLIMITED, Grouping, Run, Span
 from django_keyspace.operations.steps import Steps
-
-if TYPE_CHECKING:
-    from django_keyspace.kv.access.storage import Storage
 
 _SAMPLE_GROWTH: Final = 4
 _FINE_SPAN_BYTES: Final = 4
@@ -65,11 +63,12 @@ class Runs:
         self._period_bounds: list[bytes] | None = None
 
     @classmethod
-    def of(cls, storage: Storage, where: Term, terms: Sequence[Term]) -> Steps[Runs | None]:
+    def of(cls, access: Access, where: Term, terms: Sequence[Term]) -> Steps[Runs | None]:
         """Return the runs for grouping by some terms; None if no source has them, or if reading them does not pay."""
+        storage = access.storage
         grouped_by = _grouped_by(storage, terms)
         # The store's runs would lack a transaction's pending writes, and could not be guarded.
-        if grouped_by is None or transaction_on(storage.alias):
+        if grouped_by is None or not access.is_direct:
             return None
         if grouped_by.period:
             # dates() adds a condition that excludes None. Put it in the form that an index can serve.

@@ -1,4 +1,4 @@
-"""Reads the matches of a plan inside ``kv.atomic()``, through the transaction's view (``transactions/view.py``).
+"""Reads the matches of a plan inside ``kv.atomic()``, through the transaction's view (``access/view.py``).
 
 The view includes the block's pending records and index entries, so a plan finds the block's own objects like any others.
 Each row that the reader passes is guarded, whether it matches or not, and so are the gaps between the rows. A slice in
@@ -9,21 +9,20 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from django_keyspace.kv.access.storage import Storage
+from django_keyspace.kv.access.transaction import Transaction
 from django_keyspace.kv.access.view import Page, Row, Span
 from django_keyspace.kv.queries.terms import Order, Term
 from django_keyspace.kv.reads.batches import matching
 from django_keyspace.kv.reads.planner import QueryPlan
 from django_keyspace.kv.records import Found
+from django_keyspace.kv.writes.computed_defaults import store_defaults
 from django_keyspace.operations import PAGE_ROWS_MAX
 from django_keyspace.operations.ordered_encoding import EXACT_BYTES
 from django_keyspace.operations.steps import Steps
 from django_keyspace.store.records.record import payload_of
-
-if TYPE_CHECKING:
-    from django_keyspace.kv.access.storage import Storage
-    from django_keyspace.kv.access.transaction import Transaction
 
 _FIRST_ROWS_MIN: Final = 8
 _FIRST_ROWS_MAX: Final = 250
@@ -100,8 +99,8 @@ class GuardedReader:
         if storage.schema.known.unfilled:
             # Storing a computed default is no part of the block. It must come before the guard, which it would break.
             records = self._records_of(objects)
-            if any(storage.unfilled(record) for _, record in records):
-                yield from storage.filled(records)
+            if any(storage.codec.unfilled(record) for _, record in records):
+                yield from store_defaults(storage, records)
                 page = yield from fetch()
                 objects = yield from self._fetch_objects(leaf, page.rows)
         return page, objects
@@ -109,7 +108,7 @@ class GuardedReader:
     def _fetch_objects(self, leaf: QueryPlan, rows: list[Row]) -> Steps[dict[bytes, Row]]:
         if leaf.source.index is None:
             return {row.key: row for row in rows if row.visible}
-        owners = {row.key: self._storage.record_key(payload_of(row.visible)) for row in rows if row.visible}
+        owners = {row.key: self._storage.meta.record_key(payload_of(row.visible)) for row in rows if row.visible}
         object_rows = yield from self._view.fetch(list(owners.values()))
         return dict(zip(owners, object_rows, strict=True))
 
@@ -121,7 +120,7 @@ class GuardedReader:
 
     def _pass_rows(self, rows: list[Row], objects: dict[bytes, Row]) -> list[Row]:
         """Collect the matches among some rows until there are enough. Returns the rows that were passed."""
-        matching_records = dict(matching(self._storage, self._where, self._records_of(objects)))
+        matching_records = dict(matching(self._storage.codec, self._where, self._records_of(objects)))
         for passed_count, row in enumerate(rows, 1):
             if row.key not in objects:
                 continue
@@ -149,11 +148,11 @@ class GuardedReader:
         return leading_values(self._matches[-1]) != leading_values(self._matches[self._limit - 1])
 
     def _sort_key(self, order: Order) -> Callable[[Found], list[bytes]]:
-        read_row = self._storage.row_reader(sort.term for sort in order)
+        read_row = self._storage.codec.row_reader(sort.term for sort in order)
 
         def sort_key(key_and_record: Found) -> list[bytes]:
             _, record = key_and_record
-            row = read_row(self._storage.current_data(record))
+            row = read_row(self._storage.codec.current_data(record))
             return [sort.key(row) for sort in order]
 
         return sort_key

@@ -23,6 +23,7 @@ from django_keyspace.kv.reads.planner import QueryPlan
 from django_keyspace.kv.reads.scan_warning import warn_if_scan_passes_limit
 from django_keyspace.kv.reads.scans import scan
 from django_keyspace.kv.records import Data, Found
+from django_keyspace.kv.writes.computed_defaults import store_defaults
 from django_keyspace.operations import PAGE_ROWS_MAX
 from django_keyspace.operations.scan_questions import SMALL, UNLIMITED, KeysResult, Part
 from django_keyspace.operations.steps import Steps
@@ -78,7 +79,7 @@ class Matches:
         self.loaded_count += len(records)
         self.page_rows = 2 * page_size
         if storage.schema.known.unfilled:  # objects that are older than a field get its default before they are tested
-            records = yield from storage.filled(records)
+            records = yield from store_defaults(storage, records)
         return self._matching(records)
 
     def read_slice(self, low: int, high: int, loaded_max: int = UNLIMITED) -> Steps[list[Found] | None]:
@@ -129,11 +130,11 @@ class Matches:
         return [key_and_record for _, key_and_record in sortable[:limit]]
 
     def _with_sort_keys(self, records: list[Found], order: Order) -> list[_Sortable]:
-        read_row = self._storage.row_reader(sort.term for sort in order)
+        read_row = self._storage.codec.row_reader(sort.term for sort in order)
         sortable = []
         for key_and_record in records:
             _, record = key_and_record
-            row = read_row(self._storage.current_data(record))
+            row = read_row(self._storage.codec.current_data(record))
             sort_keys = [sort.key(row) for sort in order]
             sortable.append((sort_keys, key_and_record))
         return sortable
@@ -158,7 +159,7 @@ class KeyWalk(Matches):
     def _look_up_next(self) -> Steps[list[Found]]:
         rows = self._lookups_left[:PAGE_ROWS_MAX]
         self._lookups_left = self._lookups_left[PAGE_ROWS_MAX:]
-        records = yield from self._storage.read_keys(rows)
+        records = yield from self._storage.committed.read_keys(rows)
         start = self._prefix_bytes
         return [(row[start:], record) for row, record in zip(rows, records, strict=True) if record]
 
@@ -195,7 +196,7 @@ class KeyWalk(Matches):
     def _matching(self, records: list[Found]) -> list[Found]:
         if not self._plan.residual.children:
             return records
-        return matching(self._storage, self._plan.residual, records)
+        return matching(self._storage.codec, self._plan.residual, records)
 
 
 class Listing(Matches):
@@ -256,7 +257,7 @@ class Listing(Matches):
         keys = dict.fromkeys(self.keys)  # an ordered set
         last_row: bytes | None = b""
         while last_row is not None:
-            page, last_row = yield from self._storage.page(prefix, last_row)
+            page, last_row = yield from self._storage.committed.page(prefix, last_row)
             for row, record in page:
                 if self._is_newer_than_scan(record):
                     keys[row[len(prefix) :]] = None
@@ -265,7 +266,7 @@ class Listing(Matches):
     def _note_branches(self, leaves: list[QueryPlan], keys_by_leaf: list[list[bytes]]) -> None:
         """Remember the conditions of the branches that have listed each object."""
         for leaf, keys in zip(leaves, keys_by_leaf, strict=True):
-            passes = self._storage.evaluator(joined(*leaf.enforced, leaf.residual))
+            passes = self._storage.codec.evaluator(joined(*leaf.enforced, leaf.residual))
             for key in keys:
                 self._branch_tests.setdefault(key, []).append(passes)
 
@@ -287,7 +288,7 @@ class Listing(Matches):
 
     def _read_records(self, keys: list[bytes]) -> Steps[dict[bytes, bytes | None]]:
         """Load some records, and note those that are newer than the scan."""
-        loaded = yield from self._storage.read_many(keys)
+        loaded = yield from self._storage.committed.read_many(keys)
         records = dict(zip(keys, loaded, strict=True))
         # Fast path: _is_newer_than_scan() without the call. revision_of() returns a tuple, so this is one too.
         scan_revision = (self._scan_revision,)
@@ -300,14 +301,14 @@ class Listing(Matches):
             return list(filter(self._meets_its_branch, records))
         if not self._where.children:
             return records
-        return matching(self._storage, self._where, records)
+        return matching(self._storage.codec, self._where, records)
 
     def _meets_its_branch(self, key_and_record: Found) -> bool:
         """Test an object against the branches that have listed it, since a union may have thousands."""
         key, record = key_and_record
         if self._is_newer_than_scan(record):  # it may meet another branch now
-            tests = [self._storage.evaluator(self._where)]
+            tests = [self._storage.codec.evaluator(self._where)]
         else:
             tests = self._branch_tests[key]
-        data = self._storage.current_data(record)
+        data = self._storage.codec.current_data(record)
         return any(passes(data) for passes in tests)

@@ -6,17 +6,15 @@ A *bound* term has the current time zone filled in as a constant. *Siblings* are
 from __future__ import annotations
 
 import datetime
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from django.conf import settings
 
 from django_keyspace._utils.real_dates import REAL
+from django_keyspace.kv.meta_options import Options
 from django_keyspace.kv.queries import functions
 from django_keyspace.kv.queries.lookups import COMPARISONS, Condition, Group, operands
 from django_keyspace.kv.queries.terms import Column, Constant, Function, Term
-
-if TYPE_CHECKING:
-    from django_keyspace.kv.meta_options import Options
 
 _DAYS_MAX: Final = {"year": 366, "quarter": 92, "month": 31, "week": 7, "day": 1, "date": 1}
 _NO_SUCH_DAY: Final = (TypeError, ValueError, OverflowError)

@@ -17,10 +17,12 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from django_keyspace.exceptions import InvalidArgument
 from django_keyspace.kv.fields import FieldPlan
+from django_keyspace.kv.key_layout import Index
+from django_keyspace.kv.meta_options import Options
 from django_keyspace.kv.queries.lookups import EVERYTHING, Condition, Group, is_impossible, joined, operands
 from django_keyspace.kv.queries.terms import Column, Order, Row, Sort, Term
 from django_keyspace.operations import AFTER, BATCH_OPERATIONS_MAX, KEY_BYTES_MAX
@@ -34,10 +36,6 @@ from django_keyspace.operations.ordered_encoding import (
 )
 from django_keyspace.operations.scan_arguments import BOUND_BYTES_MAX
 from django_keyspace.operations.scan_questions import Bounds
-
-if TYPE_CHECKING:
-    from django_keyspace.kv.key_layout import Index
-    from django_keyspace.kv.meta_options import Options
 
 RANGES_MAX: Final = 1_000
 """A query reads at most this many ranges. With a longer list in ``in``, it reads one range and filters."""

@@ -7,15 +7,13 @@ becomes the two ranges of the index on ``score`` before and after 5.
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from django_keyspace.kv.meta_options import Options
 from django_keyspace.kv.queries.lookups import EVERYTHING, Condition, Group, operands
 from django_keyspace.kv.queries.terms import Term, fields_of
 from django_keyspace.kv.reads.planner import QueryPlan, Source, make_plans, make_range, sources
 from django_keyspace.operations.ordered_encoding import end_of_prefix
-
-if TYPE_CHECKING:
-    from django_keyspace.kv.meta_options import Options
 
 Intervals = list[tuple[bytes, bytes]]
 """Pairs of an inclusive lower bound and an exclusive upper bound."""

@@ -11,27 +11,25 @@
 
 from __future__ import annotations
 
-import functools
-from collections import namedtuple
 from collections.abc import Hashable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
+from django_keyspace.kv.access.base import Access
+from django_keyspace.kv.access.storage import Storage
 from django_keyspace.kv.aggregates import Count, Max, Min, Reduction, Totals, fields_outside_aggregates, reductions_of
 from django_keyspace.kv.errors import QueryError
 from django_keyspace.kv.queries.limits import check_size, resolved, too_deep
 from django_keyspace.kv.queries.lookups import Condition, is_impossible, joined
 from django_keyspace.kv.queries.query import Query
+from django_keyspace.kv.queries.results import named_row
 from django_keyspace.kv.queries.terms import Column, Constant, Order, Readings, Row, Sort, Term, fields_of, identity
-from django_keyspace.kv.reads.batches import Batch
-from django_keyspace.kv.reads.cursor import Cursor
+from django_keyspace.kv.reads.batches import DecodedBatch
+from django_keyspace.kv.reads.cursor import open_cursor
 from django_keyspace.kv.reads.groups import Runs
 from django_keyspace.kv.reads.periods import with_date_ranges
 from django_keyspace.kv.reads.scan_warning import warn_of_scan
 from django_keyspace.kv.records import Found
 from django_keyspace.operations.steps import Steps
-
-if TYPE_CHECKING:
-    from django_keyspace.kv.access.storage import Storage
 
 Rows = list[tuple[Row, Found]]
 """Rows, each with the record that it was read from; for a group, with its first record, if any was read."""
@@ -72,9 +70,10 @@ class Results:
     """
 
     def __init__(
-        self, storage: Storage, query: Query, where: Term, order: Order, selected: list[Term], merging: _Merging | None
+        self, access: Access, query: Query, where: Term, order: Order, selected: list[Term], merging: _Merging | None
     ) -> None:
-        self._storage = storage
+        self._access = access
+        self._storage = access.storage
         self._query = query
         self.where = where
         self._order = order
@@ -82,12 +81,12 @@ class Results:
         self._merging = merging
         self._has_returned_groups = False
         if query.merges_rows:
-            self.cursor = Cursor(storage, where)
+            self.cursor = open_cursor(access, where)
         else:
-            self.cursor = Cursor(storage, where, order, query.low, query.high)
+            self.cursor = open_cursor(access, where, order, query.low, query.high)
 
     @classmethod
-    def start(cls, storage: Storage, query: Query, readings: Readings | None = None) -> Steps[Results]:
+    def start(cls, access: Access, query: Query, readings: Readings | None = None) -> Steps[Results]:
         """Bind all terms of a query, which runs its subqueries, and return the object that reads its results.
 
         A query *merges rows* if it is grouped, or combines ``distinct()`` with ``values()``.
@@ -104,12 +103,12 @@ class Results:
             visible = [bound[term] for term in query.visible(order)]
             merging = _Merging([bound[key] for key in group_keys], bound[query.having], visible)
         # Lookups such as joined__year=2025 become ranges that an index can serve. That needs the bound time zone.
-        where = with_date_ranges(storage.meta, bound[query.where])
+        where = with_date_ranges(access.storage.meta, bound[query.where])
         order = tuple(sort._replace(term=bound[sort.term]) for sort in order)
-        return cls(storage, query, where, order, [bound[term] for term in selected], merging)
+        return cls(access, query, where, order, [bound[term] for term in selected], merging)
 
     @classmethod
-    def aggregate(cls, storage: Storage, query: Query, expressions: Mapping[str, object]) -> Steps[dict[str, Any]]:
+    def aggregate(cls, access: Access, query: Query, expressions: Mapping[str, object]) -> Steps[dict[str, Any]]:
         """Compute ``aggregate()`` over all results of a query. Returns each expression's value under its name."""
         resolver = query.resolver
         terms = {name: resolved(resolver.term, expression) for name, expression in expressions.items()}
@@ -123,7 +122,7 @@ class Results:
 
         readings: Readings = {}
         # In a query that merges rows, the fields that the aggregates read must be selected too.
-        results = yield from cls.start(storage, query.with_columns_for(terms.values()), readings)
+        results = yield from cls.start(access, query.with_columns_for(terms.values()), readings)
         bound = yield from _bind_terms(terms.values(), readings)
         row = yield from results._compute_aggregates(reductions_of(bound.values()))
         return {name: resolver.output(bound[term]).evaluate(row) for name, term in terms.items()}
@@ -133,7 +132,7 @@ class Results:
         if not self._selected and not self._query.merges_rows:
             page = yield from self.cursor.next_page()
             deferred = self._query.deferred_fields()
-            return None if page is None else [self._storage.instance(record, deferred) for _, record in page]
+            return None if page is None else [self._access.instance(record, deferred) for _, record in page]
         rows = yield from self._next_rows(self._selected)
         return None if rows is None else self._build_results(rows)
 
@@ -160,7 +159,7 @@ class Results:
         if query.shape != "object":
             return tuples if query.shape == "tuple" else [named_row(names, values) for values in tuples]
         deferred = query.deferred_fields()
-        objs = [self._storage.instance(record, deferred) for _, (_, record) in rows]
+        objs = [self._access.instance(record, deferred) for _, (_, record) in rows]
         for obj, values in zip(objs, tuples, strict=True):
             for name, value in zip(names, values, strict=True):
                 setattr(obj, name, value)
@@ -168,8 +167,8 @@ class Results:
 
     def _read(self, terms: Sequence[Term]) -> Steps[Rows | None]:
         page = yield from self.cursor.next_page()
-        read = self._storage.row_reader(terms)
-        return None if page is None else [(read(self._storage.current_data(pair[1])), pair) for pair in page]
+        read = self._storage.codec.row_reader(terms)
+        return None if page is None else [(read(self._storage.codec.current_data(pair[1])), pair) for pair in page]
 
     def _next_rows(self, terms: Sequence[Term]) -> Steps[Rows | None]:
         """Return the next rows of the result, with the values that ``terms`` read; None at the end.
@@ -204,7 +203,7 @@ class Results:
         reductions = reductions_of(terms)
         # This also holds if there is no aggregate at all. Sums and the others need the values of every object.
         only_counts = all(isinstance(reduction.aggregate, Count) for reduction in reductions)
-        runs = (yield from Runs.of(self._storage, self.where, keys)) if only_counts else None
+        runs = (yield from Runs.of(self._access, self.where, keys)) if only_counts else None
         rows = None
         if runs is not None:
             counted_terms = self._counted_terms(keys, terms) if runs.has_values_of(fields_of(keys)) else None
@@ -288,7 +287,7 @@ class Results:
         """Return the number of results."""
         if self._query.merges_rows:
             return len((yield from self._next_rows([])) or ())
-        return (yield from Cursor(self._storage, self.where, (), self._query.low, self._query.high).count())
+        return (yield from open_cursor(self._access, self.where, (), self._query.low, self._query.high).count())
 
     def _compute_aggregates(self, reductions: list[Reduction]) -> Steps[Row]:
         """Return a row with the result of each aggregate over all results of the query.
@@ -306,7 +305,7 @@ class Results:
         elif not self._query.merges_rows:
             totals = Totals(reductions)
             while (page := (yield from self.cursor.next_page())) is not None:
-                totals.add_many(Batch.of(self._storage, page))
+                totals.add_many(DecodedBatch.of(self._storage.codec, page))
             row = totals.results()
         else:
             totals = Totals(reductions)
@@ -345,11 +344,13 @@ class Results:
         storage = self._storage
         (column,) = reduction.children
         where = joined(self.where, Condition(str(column), "isnull", False))
-        records = yield from Cursor(storage, where, (Sort(column, isinstance(reduction.aggregate, Max)),), 0, 1).all()
+        records = yield from open_cursor(
+            self._access, where, (Sort(column, isinstance(reduction.aggregate, Max)),), 0, 1
+        ).all()
         if not records:
             return reduction.aggregate.default
         _, record = records[0]
-        return storage.evaluator(column)(storage.current_data(record))
+        return storage.codec.evaluator(column)(storage.codec.current_data(record))
 
 
 class _Group(NamedTuple):
@@ -365,7 +366,7 @@ class _Groups:
         self._storage = storage
         self._keys = keys
         self._reductions = reductions_of(terms)
-        self._compute_row = storage.row_reader(keys + terms)
+        self._compute_row = storage.codec.row_reader(keys + terms)
         self._groups: dict[Hashable, _Group] = {}
 
     def add(self, page: list[Found]) -> None:
@@ -373,7 +374,7 @@ class _Groups:
 
         A group's *row* has the values of the query's keys and terms. A new group computes it from its first record.
         """
-        batch = Batch.of(self._storage, page)
+        batch = DecodedBatch.of(self._storage.codec, page)
         # A group's id is the tuple of its key values, made hashable. Without keys, all records form one group.
         columns = [_identities(term.evaluate_many(batch)) for term in self._keys]
         group_ids = list(zip(*columns, strict=True)) if columns else [()] * len(page)
@@ -384,7 +385,7 @@ class _Groups:
         for group_id in dict.fromkeys(group_ids):
             if group_id not in self._groups:
                 _, record = first_records[group_id]
-                row = self._compute_row(self._storage.current_data(record))
+                row = self._compute_row(self._storage.codec.current_data(record))
                 self._groups[group_id] = _Group(row, first_records[group_id], Totals(self._reductions))
         if self._reductions:
             for group_id, row in zip(group_ids, batch.rows(fields_of(self._reductions)), strict=True):
@@ -408,14 +409,3 @@ def _identities(values: list[Any]) -> Iterable[Hashable]:
     types = set(map(type, values))
     needs_identity = any(issubclass(kind, dict | list | tuple | bool) for kind in types)
     return map(identity, values) if needs_identity else values
-
-
-@functools.lru_cache
-def _row_class(names: tuple[str, ...]) -> Any:
-    base = namedtuple("Row", names)  # type: ignore[misc]
-    return type("Row", (base,), {"__slots__": (), "__reduce__": lambda row: (named_row, (names, tuple(row)))})
-
-
-def named_row(names: tuple[str, ...], values: tuple[object, ...]) -> object:
-    """Return a named tuple that can be pickled."""
-    return _row_class(names)._make(values)

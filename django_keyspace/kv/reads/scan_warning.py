@@ -2,18 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
+from django_keyspace.kv.access.storage import Storage
 from django_keyspace.kv.errors import warn
+from django_keyspace.kv.queries.scan_warning import ScanWarning
 from django_keyspace.kv.queries.terms import fields_of
 from django_keyspace.kv.reads.planner import QueryPlan
-
-if TYPE_CHECKING:
-    from django_keyspace.kv.access.storage import Storage
-
-
-class ScanWarning(RuntimeWarning):
-    """A query reads many objects that it does not need, because neither the key nor an index narrows it."""
 
 
 def warn_of_scan(storage: Storage, plan: object, field_names: list[str]) -> None:

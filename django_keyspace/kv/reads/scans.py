@@ -8,10 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from django_keyspace.backend.sync_async.effects import CallBlocking
 from django_keyspace.exceptions import ValueTooLarge
+from django_keyspace.kv.access.storage import Storage
 from django_keyspace.kv.reads.paged_reader import PagedReader, ScanReply
 from django_keyspace.kv.reads.planner import QueryPlan
 from django_keyspace.operations import safe_read
@@ -19,9 +20,6 @@ from django_keyspace.operations.packed_rows import pack_rows
 from django_keyspace.operations.scan_arguments import TIME_MS_MAX
 from django_keyspace.operations.scan_questions import Bounds, Candidate, Choice, Ranges
 from django_keyspace.operations.steps import Steps
-
-if TYPE_CHECKING:
-    from django_keyspace.kv.access.storage import Storage
 
 _UNPACKED_ROWS_MAX: Final = 5_000
 """A node decodes and checks this many rows in a few milliseconds."""

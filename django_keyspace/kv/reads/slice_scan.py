@@ -10,8 +10,9 @@ the whole run, and the client sorts it. The *lead* is the number of listed objec
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from django_keyspace.kv.access.storage import Storage
 from django_keyspace.kv.queries.terms import Term
 from django_keyspace.kv.reads.matches import Listing
 from django_keyspace.kv.reads.paged_reader import EXACT_MAX, ScanReply
@@ -22,9 +23,6 @@ from django_keyspace.kv.reads.ties import levels_of
 from django_keyspace.kv.records import Found
 from django_keyspace.operations.scan_questions import SMALL, UNLIMITED, SliceResult
 from django_keyspace.operations.steps import Steps
-
-if TYPE_CHECKING:
-    from django_keyspace.kv.access.storage import Storage
 
 _SPARE_ROWS: Final = 10
 """A read has this many more rows than it is expected to need, if some of them may not match."""

@@ -12,8 +12,9 @@ loaded and tested. ``plan.sort`` is the part of the order that the plan's source
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from django_keyspace.kv.access.storage import Storage
 from django_keyspace.kv.queries.terms import Term
 from django_keyspace.kv.reads.matches import FIRST_ROWS, KeyWalk, Listing, Matches
 from django_keyspace.kv.reads.planner import QueryPlan
@@ -22,9 +23,6 @@ from django_keyspace.kv.reads.slice_scan import SliceScan, first_window
 from django_keyspace.kv.records import Found
 from django_keyspace.operations.scan_questions import SMALL, UNLIMITED
 from django_keyspace.operations.steps import Steps
-
-if TYPE_CHECKING:
-    from django_keyspace.kv.access.storage import Storage
 
 _ROWS_PER_WASTED_LOAD: Final = 2
 """A walk may load one object in vain for this many rows of the rival. Giving up then adds half to the rival's cost."""

@@ -12,16 +12,14 @@ from bisect import bisect_right
 from collections.abc import Iterator
 from itertools import accumulate, islice
 from operator import itemgetter
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgpack
 
+from django_keyspace.kv.codec.codec import Codec
 from django_keyspace.kv.queries.lookups import TEXT_LOOKUPS, Condition, operands
 from django_keyspace.kv.queries.terms import Term
 from django_keyspace.kv.records import Found
-
-if TYPE_CHECKING:
-    from django_keyspace.kv.access.storage import Storage
 
 FOLD_TO_ASCII: Final = (
     "\xdf\u0130\u0149\u017f\u01f0\u1e96\u1e97\u1e98\u1e99\u1e9a\u1e9e\u212a\ufb00\ufb01\ufb02\ufb03\ufb04\ufb05\ufb06"
@@ -31,25 +29,25 @@ _NOT_TEXT: Final = rb"(?![\xa0-\xc0\xd9-\xdb])"
 """Matches before a msgpack value that is neither text nor None."""
 
 
-def candidates(storage: Storage, condition: Term, records: list[Found]) -> list[Found]:
+def candidates(codec: Codec, condition: Term, records: list[Found]) -> list[Found]:
     """Return the records that may meet a condition."""
     # Upgrades and renames change the data after it is decoded, so the stored bytes may not show a field's value.
-    if storage.meta.version != 1 or storage.schema.fields.has_renames:
+    if codec.meta.version != 1 or codec.fields.has_renames:
         return records
     for required in operands(condition):
         alternatives = operands(required, any_of=True)
-        searches = [term for term in alternatives if isinstance(term, Condition) and _is_text_search(storage, term)]
+        searches = [term for term in alternatives if isinstance(term, Condition) and _is_text_search(codec, term)]
         if len(searches) == len(alternatives):
             records = _records_containing(searches, records)
     return records
 
 
-def _is_text_search(storage: Storage, condition: Condition) -> bool:
+def _is_text_search(codec: Codec, condition: Condition) -> bool:
     """Return True if a condition needs certain text in a field, and an object that lacks the field does not meet it."""
-    plan = storage.meta.plans[condition.field]
+    plan = codec.meta.plans[condition.field]
     if plan.plain is not str or plan.is_volatile or condition.lookup not in TEXT_LOOKUPS or "regex" in condition.lookup:
         return False
-    return isinstance(condition.value, str) and not condition.evaluate({plan.name: storage.default(plan)})
+    return isinstance(condition.value, str) and not condition.evaluate({plan.name: codec.default(plan)})
 
 
 def _records_containing(searches: list[Condition], records: list[Found]) -> list[Found]:

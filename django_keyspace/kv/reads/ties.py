@@ -10,15 +10,11 @@ query's order, ``presorted``, and leaves the rest, ``sort``.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
+from django_keyspace.kv.access.storage import Storage
 from django_keyspace.kv.queries.terms import Order
 from django_keyspace.kv.reads.planner import QueryPlan, Range, Source, count_presorted, fixed_fields, sources
 from django_keyspace.operations.scan_arguments import LEVELS_MAX
 from django_keyspace.operations.scan_questions import Level, Ranges
-
-if TYPE_CHECKING:
-    from django_keyspace.kv.access.storage import Storage
 
 
 def levels_of(storage: Storage, plan: QueryPlan) -> list[Level]:

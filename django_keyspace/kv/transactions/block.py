@@ -23,10 +23,10 @@ from django_keyspace.client.timers import asleep
 from django_keyspace.exceptions import InvalidArgument, NotSupported, UnknownOutcome
 from django_keyspace.kv.access.rollbacks import warn_on_rollback
 from django_keyspace.kv.access.transaction import Transaction, open_transaction
+from django_keyspace.kv.attempts import limited_attempts, pause_after_loss_s
 from django_keyspace.kv.errors import CheckViolation, Conflict, ConstraintViolation, DuplicateValue
 from django_keyspace.kv.transactions.commit import Commit
 from django_keyspace.kv.transactions.key_calls import KeyCalls
-from django_keyspace.kv.writes.indexed_writes import limited_attempts, pause_after_loss_s
 from django_keyspace.operations import MODELS_BASE
 
 logger = logging.getLogger("django_keyspace.kv")

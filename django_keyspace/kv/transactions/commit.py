@@ -12,8 +12,9 @@ from django_keyspace.backend.cache import KeyspaceCache
 from django_keyspace.backend.sync_async.effects import EffectRunner
 from django_keyspace.kv.access.transaction import Transaction, planned_schema
 from django_keyspace.kv.access.view import Condition
+from django_keyspace.kv.attempts import limited_attempts
+from django_keyspace.kv.codec.codec import make_record
 from django_keyspace.kv.errors import Conflict
-from django_keyspace.kv.writes.indexed_writes import limited_attempts, make_record
 from django_keyspace.operations import Call, Expire, ops
 from django_keyspace.operations.steps import Steps, map_calls
 from django_keyspace.store.records.record import payload_of

@@ -23,9 +23,13 @@ from django.utils.encoding import is_protected_type
 from django_keyspace._utils.quoting import shown
 from django_keyspace._utils.units import checked_integer
 from django_keyspace.exceptions import InvalidArgument
+from django_keyspace.kv.access.choice import access_to
 from django_keyspace.kv.access.storage import Storage, storage_of
 from django_keyspace.kv.errors import DuplicateValue, UnknownField, unknown_field
 from django_keyspace.kv.registry import get_model
+from django_keyspace.kv.writes import saves
+from django_keyspace.kv.writes.computed_defaults import store_defaults
+from django_keyspace.kv.writes.ids import raise_sequence
 from django_keyspace.operations import INT64_MAX
 from django_keyspace.store.clock import wall_ms
 
@@ -64,17 +68,17 @@ def dumped(storage: Storage) -> Iterator[list[str]]:
     heading: dict[str, int | str] = {"format": DUMP_FORMAT, **origin_of(storage)}
     if storage.meta.auto_field is not None:
         # Raising the sequence to 0 changes nothing, and returns its current value.
-        heading["last_id"] = storage._run(storage.raise_sequence(0))
+        heading["last_id"] = storage._run(raise_sequence(storage, 0))
     _, state = storage._run(storage.schema.read())
     prefix = storage.meta.record_prefix
     for page in storage.pages(prefix):
         # Old objects may lack a new field with a computed default. Store that first, so the dump agrees with the store.
         # That is impossible while the objects are stored under a former key.
         if state.has_key and state.unfilled:
-            page = storage._run(storage.filled([(key.removeprefix(prefix), record) for key, record in page]))
+            page = storage._run(store_defaults(storage, [(key.removeprefix(prefix), record) for key, record in page]))
         lines = []
         for _, record in page:
-            lines.append(line_of(storage.instance(record), **heading))
+            lines.append(line_of(storage.codec.instance(record), **heading))
             heading = {}
         yield lines
 
@@ -169,7 +173,14 @@ def store(item: Dumped, *, keep_existing: bool = False) -> str:
         _adopt_stored_key(item)
     try:
         storage._run(
-            storage.save(item.obj, force=not keep_existing, insert=keep_existing, raw=True, timeout=item.timeout)
+            saves.save(
+                access_to(storage),
+                item.obj,
+                force=not keep_existing,
+                insert=keep_existing,
+                raw=True,
+                timeout=item.timeout,
+            )
         )
     except DuplicateValue as error:
         # The object itself exists. Any other duplicate is a unique value that belongs to another object.
@@ -186,7 +197,7 @@ def any_is_stored(items: Sequence[Dumped]) -> bool:
             _adopt_stored_key(item)
     keys = [item.obj.key_bytes() for item in items if item.obj._is_pk_set() and not item.has_expired]
     storage = items[0].storage
-    return any(storage._run(storage.read_many(keys)))
+    return any(storage._run(storage.committed.read_many(keys)))
 
 
 def _unknown_field_names(storage: Storage, fields: Mapping[str, Any], ignore_unknown: bool) -> tuple[str, ...]:

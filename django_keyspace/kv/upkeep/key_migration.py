@@ -7,19 +7,17 @@ can be repeated.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
+from django_keyspace.kv.access.storage import Storage
+from django_keyspace.kv.codec.codec import RECORD_TAG, UNSET
 from django_keyspace.kv.errors import ModelChanged
 from django_keyspace.kv.records import Found
+from django_keyspace.kv.schema import index_checks
 from django_keyspace.kv.schema.index_status import IndexState
-from django_keyspace.kv.upkeep import index_repair
-from django_keyspace.kv.writes.indexed_writes import RECORD_TAG, UNSET, attempts
+from django_keyspace.kv.writes.ids import give_ids, raise_sequence
 from django_keyspace.operations import Call, ops
 from django_keyspace.operations.steps import Steps
 from django_keyspace.store.records.record import payload_of, unchanged
-
-if TYPE_CHECKING:
-    from django_keyspace.kv.access.storage import Storage
 
 
 def move_objects(storage: Storage) -> None:
@@ -34,11 +32,11 @@ def move_objects(storage: Storage) -> None:
     # From here on, all processes refuse to use the model.
     storage._run(_store_index_state(storage, unindexed._replace(has_key=False)))
     if storage.meta.auto_field is not None:
-        storage._run(storage.raise_sequence(highest_id))
+        storage._run(raise_sequence(storage, highest_id))
     # All index entries name their objects by the former keys.
-    for prefix in index_repair.entry_prefixes(storage):
+    for prefix in index_checks.entry_prefixes(storage.committed):
         while True:
-            rows, _ = storage._run(storage.page(prefix, None))
+            rows, _ = storage._run(storage.committed.page(prefix, None))
             if not rows:
                 break
             storage._send_operation("delete_many", storage.database, [entry for entry, _ in rows])
@@ -53,7 +51,7 @@ def _all_records(storage: Storage) -> Iterator[Found]:
 
 
 def _store_index_state(storage: Storage, state: IndexState) -> Steps[None]:
-    for _ in attempts(storage):
+    for _ in storage.attempts():
         records, _ = yield from storage.schema.read()
         if (yield from storage.schema.replace(records, state)):
             return
@@ -65,7 +63,7 @@ def check_keys(storage: Storage) -> int:
     new_keys: set[bytes] = set()
     highest_id = 0
     for _, record in _all_records(storage):
-        data = storage.schema.fields.with_current_key(record)
+        data = storage.codec.with_current_key(record)
         key_values = [plan.column(data[plan.name]) for plan in meta.key_plans]
         if meta.auto_field is not None:
             if key_values == [None]:  # the move will give it an id
@@ -95,23 +93,23 @@ def _move(storage: Storage, source: bytes) -> Steps[None]:
 
     def put(key: bytes, payload: bytes, deadline_from: bytes) -> Call:
         """Return the call that stores a record under a key, with the deadline of the record ``deadline_from``."""
-        return "set", database, key, (RECORD_TAG, 0, payload), storage.expire_of(UNSET, deadline_from), "always"
+        return "set", database, key, (RECORD_TAG, 0, payload), storage.codec.expire_of(UNSET, deadline_from), "always"
 
     while record := (yield from ops.get(database, source)):
-        data = storage.schema.fields.with_current_key(record)
+        data = storage.codec.with_current_key(record)
         if meta.auto_field is not None and data[meta.auto_field.name] is None:
-            yield from storage.give_ids([data])
-        target = storage.record_key(meta.key_of(data))
+            yield from give_ids(storage, [data])
+        target = storage.meta.record_key(meta.key_of(data))
         displaced = yield from ops.get(database, target)
         conditions = [(database, unchanged(source, record)), (database, unchanged(target, displaced))]
-        calls = [put(target, storage.pack(data), record)]
+        calls = [put(target, storage.codec.pack(data), record)]
         if target == source:
             # The record is in the right place, but its key values may still have to be stored in their new form.
-            if storage.pack(data) == payload_of(record):
+            if storage.codec.pack(data) == payload_of(record):
                 return
         elif displaced is None:
             calls.append(("delete", database, source))
-        elif meta.key_of(storage.schema.fields.with_current_key(displaced)) == meta.key_of(data):
+        elif meta.key_of(storage.codec.with_current_key(displaced)) == meta.key_of(data):
             raise _bad_key(storage, [data[name] for name in meta.key_names])
         else:
             calls.append(put(source, payload_of(displaced), displaced))

@@ -60,7 +60,7 @@ def _unenforced_indexes(model: Any) -> Iterator[str]:
     _, state = storage._run(storage.schema.read())
     label = storage.meta.label
     for name, index in storage.meta.indexes.items():
-        if index.unique and name not in state.ready and storage._run(storage.number_of_records()):
+        if index.unique and name not in state.ready and storage._run(storage.committed.number_of_records()):
             rule = index.title if index.is_partial else f"that {', '.join(index.field_names)} is unique"
             yield (
                 f"{label} does not enforce yet {rule}. Once no process writes with the former class, run "
@@ -74,7 +74,7 @@ def _record_field_rules(model: Any) -> None:
     Otherwise the next write of a worker of release 0.18.0 would stop the model, although ``migrate`` has passed.
     """
     storage = model._storage()
-    if not storage.schema.rules.plans:
+    if not storage.codec.rules.plans:
         return
     records, _ = storage._run(storage.schema.read())
     if any(records):  # a model that was never written must stay so: see hidden_objects()

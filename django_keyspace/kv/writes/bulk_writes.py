@@ -15,32 +15,35 @@ from typing import TYPE_CHECKING
 
 from django_keyspace._utils.units import checked_integer
 from django_keyspace.exceptions import InvalidArgument
-from django_keyspace.kv.access.transaction import transaction_for_write, transaction_on
+from django_keyspace.kv.access.base import Access
+from django_keyspace.kv.access.storage import Storage
+from django_keyspace.kv.codec.codec import UNSET
 from django_keyspace.kv.errors import DuplicateValue, ModelChanged
 from django_keyspace.kv.queries.terms import Readings, Term
 from django_keyspace.kv.records import Data, Found
+from django_keyspace.kv.schema.index_status import IndexState
+from django_keyspace.kv.writes.changes import checked_changes
+from django_keyspace.kv.writes.ids import give_ids
 from django_keyspace.kv.writes.indexed_writes import (
     BLOCK_KEYS,
     BLOCK_OBJECTS,
     BLOCK_OBJECTS_MAX,
     DELETE,
-    UNSET,
     Write,
     Writer,
-    attempts,
     enforce_checks,
     note_write,
     partial_write,
 )
 from django_keyspace.kv.writes.invalidation import is_watched, with_invalidation
+from django_keyspace.kv.writes.object_updates import note_change
+from django_keyspace.kv.writes.saves import insert
 from django_keyspace.operations import Call
 from django_keyspace.operations.steps import Steps
 from django_keyspace.store.records.record import unchanged
 
 if TYPE_CHECKING:
-    from django_keyspace.kv.access.storage import Storage
     from django_keyspace.kv.model import Model
-    from django_keyspace.kv.schema.index_status import IndexState
 
 
 def block_size(batch_size: int | None) -> int:
@@ -51,33 +54,34 @@ def block_size(batch_size: int | None) -> int:
     return min(size, BLOCK_OBJECTS_MAX)
 
 
-def create(storage: Storage, objs: Sequence[Model], size: int, ignore_conflicts: bool, timeout: object) -> Steps[None]:
+def create(access: Access, objs: Sequence[Model], size: int, ignore_conflicts: bool, timeout: object) -> Steps[None]:
     """Store new objects. See ``QuerySet.bulk_create``."""
+    storage = access.storage
     readings: Readings = {}
-    rows = [(obj, storage.new_data(obj, readings=readings)) for obj in objs]
-    yield from storage.give_ids([data for _, data in rows], check_highest=True)
+    rows = [(obj, storage.codec.new_data(obj, readings=readings)) for obj in objs]
+    yield from give_ids(storage, [data for _, data in rows], check_highest=True)
     if not ignore_conflicts:
-        return (yield from storage.insert(rows, timeout, size))
+        return (yield from insert(access, rows, timeout, size))
     for _, data in rows:  # the writer sees only the free objects, and the error should not depend on what is stored
         enforce_checks(storage, data)
-    for _ in attempts(storage):
+    for _ in storage.attempts():
         with contextlib.suppress(DuplicateValue):  # another process was faster
-            free = yield from _without_conflicts(storage, rows)
-            return (yield from storage.insert(free, timeout, size))
+            free = yield from _without_conflicts(access, rows)
+            return (yield from insert(access, free, timeout, size))
 
 
-def _without_conflicts(storage: Storage, rows: list[tuple[Model, Data]]) -> Steps[list[tuple[Model, Data]]]:
+def _without_conflicts(access: Access, rows: list[tuple[Model, Data]]) -> Steps[list[tuple[Model, Data]]]:
     """Return the new objects whose key and unique values are free, in the store and among the earlier objects."""
+    storage = access.storage
     # For each object, the keys that it would occupy in the store: that of its record, and its unique index entries.
     keys_by_row = []
     for _, data in rows:
         key = storage.meta.key_of(data)
-        unique_entries = [entry for entry, index in storage.entries(data, key).items() if index.unique]
-        keys_by_row.append([storage.record_key(key), *unique_entries])
+        unique_entries = [entry for entry, index in storage.codec.entries(data, key).items() if index.unique]
+        keys_by_row.append([storage.meta.record_key(key), *unique_entries])
     keys = [key for row_keys in keys_by_row for key in row_keys]
     yield from _drop_orphans_among(storage, [entry for _, *entries in keys_by_row for entry in entries])
-    transaction = transaction_on(storage.alias)
-    records = yield from (transaction.read(keys, is_for_write=True) if transaction else storage.read_keys(keys))
+    records = yield from access.read(keys, is_for_write=True)
     taken_keys = {key for key, record in zip(keys, records, strict=True) if record is not None}
     free_rows = []
     for row, row_keys in zip(rows, keys_by_row, strict=True):
@@ -92,14 +96,15 @@ def _drop_orphans_among(storage: Storage, entries: list[bytes]) -> Steps[None]:
     state = yield from storage.schema.for_reading()
     incomplete = tuple(index.prefix for name, index in storage.meta.indexes.items() if name not in state.ready)
     doubtful_entries = [entry for entry in entries if entry.startswith(incomplete)]
-    records = yield from storage.read_keys(doubtful_entries)
+    records = yield from storage.committed.read_keys(doubtful_entries)
     for entry, record in zip(doubtful_entries, records, strict=True):
         if record is not None:
             yield from storage.schema.drop_if_orphan(entry)
 
 
-def update_objects(storage: Storage, objs: Sequence[Model], names: Sequence[str], where: Term, size: int) -> Steps[int]:
+def update_objects(access: Access, objs: Sequence[Model], names: Sequence[str], where: Term, size: int) -> Steps[int]:
     """Store some fields of the objects that meet a condition, for ``bulk_update()``. Returns their number."""
+    storage = access.storage
     # The condition and all objects share these, so that Now() has one value throughout.
     readings: Readings = {}
     where = yield from where.bound(readings)
@@ -107,32 +112,33 @@ def update_objects(storage: Storage, objs: Sequence[Model], names: Sequence[str]
     for obj in objs:
         if not obj._is_pk_set():
             raise InvalidArgument(f"{obj!r} was never stored, so bulk_update() has nothing to update.")
-        storage.refuse_repeated_change(obj)
-        changes = yield from storage.changes({name: getattr(obj, name) for name in names}, readings=readings)
+        access.refuse_repeated_change(obj)
+        changes = yield from checked_changes(storage, {name: getattr(obj, name) for name in names}, readings=readings)
         # As in the ORM, the first of several objects with one key counts.
         changes_by_key.setdefault(obj.key_bytes(), (obj, changes))
-    meets_condition = storage.evaluator(where)
+    meets_condition = storage.codec.evaluator(where)
 
     def edit(key: bytes, old: bytes | None, data: Data | None) -> Data | None:
         if data is None or not meets_condition(data):
             return None
         _, changes = changes_by_key[key]
-        return storage.with_changes(data, changes)
+        return storage.codec.with_changes(data, changes)
 
     def on_stored(write: Write, record: bytes | None) -> None:
         obj, changes = changes_by_key[write.key]
-        storage.note_change(obj, changes, write, record)
+        note_change(access, obj, changes, write, record)
 
     keys = sorted(changes_by_key)
-    records = yield from storage.read_many(keys)
-    writer = Writer(storage, edit, lambda key: UNSET, on_stored)
+    records = yield from storage.committed.read_many(keys)
+    writer = Writer(access, edit, lambda key: UNSET, on_stored)
     return (yield from writer.run(zip(keys, records, strict=True), size))
 
 
-def change_found(storage: Storage, query_results: list[Found], where: Term, changes: Data) -> Steps[int]:
+def change_found(access: Access, query_results: list[Found], where: Term, changes: Data) -> Steps[int]:
     """Change or :data:`DELETE` the results of a query. An object that has changed since must still meet the condition."""
+    storage = access.storage
     records = dict(query_results)
-    meets_condition = storage.evaluator(where)
+    meets_condition = storage.codec.evaluator(where)
 
     def edit(key: bytes, old: bytes | None, data: Data | None) -> Data | None:
         if data is None:
@@ -141,22 +147,24 @@ def change_found(storage: Storage, query_results: list[Found], where: Term, chan
         has_changed = old is not records[key]
         if has_changed and not meets_condition(data):
             return None
-        return DELETE if changes is DELETE else storage.with_changes(data, changes)
+        return DELETE if changes is DELETE else storage.codec.with_changes(data, changes)
 
     if not records:
         return 0
-    writer = Writer(storage, edit, lambda key: UNSET)
+    writer = Writer(access, edit, lambda key: UNSET)
     return (yield from writer.run(records.items()))
 
 
-def delete_found(storage: Storage, query_results: list[Found], where: Term) -> Steps[int]:
+def delete_found(access: Access, query_results: list[Found], where: Term) -> Steps[int]:
     """Delete the results of a query, and return how many were deleted.
 
     Fast path for :func:`change_found`: it plans whole blocks instead of each object. That requires complete indexes and
     objects of the current definition. Otherwise, and for a block that fails, the general path takes over.
     """
-    if transaction_for_write(storage):
-        return (yield from change_found(storage, query_results, where, DELETE))
+    storage = access.storage
+    access.require_writable()
+    if not access.is_direct:
+        return (yield from change_found(access, query_results, where, DELETE))
     state = yield from storage.schema.for_writing()
     meta = storage.meta
     # A block's keys are limited too, and each object has a record and up to one entry in each index.
@@ -167,7 +175,7 @@ def delete_found(storage: Storage, query_results: list[Found], where: Term) -> S
         with contextlib.suppress(KeyError, InvalidArgument, ModelChanged):  # written by another definition of the model
             calls = [_deletion(storage, state, block) for block in blocks]
     if calls is None:
-        return (yield from change_found(storage, query_results, where, DELETE))
+        return (yield from change_found(access, query_results, where, DELETE))
     with partial_write(storage) as progress:
         for block, call in zip(blocks, calls, strict=True):
             if is_watched(storage):
@@ -175,10 +183,10 @@ def delete_found(storage: Storage, query_results: list[Found], where: Term) -> S
             else:
                 done, _ = yield call
             if done:
-                note_write(storage)
+                note_write(access)
                 progress.done += len(block)
             else:  # an object or the schema has changed since the query
-                progress.done += yield from change_found(storage, block, where, DELETE)
+                progress.done += yield from change_found(access, block, where, DELETE)
     return progress.done
 
 
@@ -187,9 +195,9 @@ def _deletion(storage: Storage, state: IndexState, records: list[Found]) -> Call
     database = storage.database
     prefix = storage.meta.record_prefix
     keys = [key for key, _ in records]
-    objects_data = storage.data_of_many([record for _, record in records])
-    if storage.schema.fields.has_renames:
-        objects_data = list(map(storage.schema.fields.renamed, objects_data))
+    objects_data = storage.codec.data_of_many([record for _, record in records])
+    if storage.codec.fields.has_renames:
+        objects_data = list(map(storage.codec.fields.renamed, objects_data))
     deleted_keys = [prefix + key for key in keys]
     conditions = [(database, unchanged(key, record)) for key, (_, record) in zip(deleted_keys, records, strict=True)]
     for index in storage.meta.indexes.values():
@@ -197,14 +205,15 @@ def _deletion(storage: Storage, state: IndexState, records: list[Found]) -> Call
     return "atomic", [*state.conditions, *conditions], [("delete_many", database, sorted(deleted_keys))]
 
 
-def load(storage: Storage, items: Sequence[tuple[Model, object]], keep_existing: bool) -> Steps[int]:
+def load(access: Access, items: Sequence[tuple[Model, object]], keep_existing: bool) -> Steps[int]:
     """Store the objects of a dump, each with its timeout. Returns how many were stored.
 
     They overwrite existing objects with the same key, unless ``keep_existing`` is true. The objects get their automatic
     ids before the first write, so that a second attempt cannot store them twice.
     """
-    datas = [storage.new_data(obj, raw=True) for obj, _ in items]
-    yield from storage.give_ids(datas, check_highest=True)
+    storage = access.storage
+    datas = [storage.codec.new_data(obj, raw=True) for obj, _ in items]
+    yield from give_ids(storage, datas, check_highest=True)
     if (auto_field := storage.meta.auto_field) is not None:
         for (obj, _), data in zip(items, datas, strict=True):
             setattr(obj, auto_field.attname, data[auto_field.name])
@@ -225,6 +234,6 @@ def load(storage: Storage, items: Sequence[tuple[Model, object]], keep_existing:
         _, timeout = data_and_timeouts[key]
         return timeout
 
-    records = yield from storage.read_many(list(data_and_timeouts))
-    writer = Writer(storage, edit, timeout_of)
+    records = yield from storage.committed.read_many(list(data_and_timeouts))
+    writer = Writer(access, edit, timeout_of)
     return (yield from writer.run(zip(data_and_timeouts, records, strict=True)))

@@ -13,49 +13,38 @@ object's deadline. *Data* is a dict of an object's stored values by field name. 
 from __future__ import annotations
 
 import contextlib
-import random
 from collections.abc import Callable, Iterable, Iterator
 from contextvars import ContextVar
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from dataclasses import dataclass, field
+from typing import Final
 
 from django_keyspace._platform import steady_s
-from django_keyspace._utils.checksum import crc32
 from django_keyspace.backend.sync_async.effects import Sleep
 from django_keyspace.exceptions import InvalidArgument
-from django_keyspace.kv.access.rollbacks import warn_on_rollback
-from django_keyspace.kv.access.transaction import Transaction, transaction_for_write, transaction_on
-from django_keyspace.kv.errors import CheckViolation, Conflict, ConstraintViolation, ModelChanged
+from django_keyspace.kv.access.base import Access
+from django_keyspace.kv.access.storage import Storage
+from django_keyspace.kv.access.transaction import Transaction
+from django_keyspace.kv.access.transaction_access import TransactionAccess
+from django_keyspace.kv.attempts import pause_after_loss_s
+from django_keyspace.kv.codec.codec import ENTRY_TAG, RECORD_TAG, UNSET, make_record
+from django_keyspace.kv.errors import CheckViolation, ConstraintViolation, ModelChanged
 from django_keyspace.kv.key_layout import Index
 from django_keyspace.kv.records import Data
+from django_keyspace.kv.schema.index_status import IndexState
+from django_keyspace.kv.writes.conflicts import duplicate_error
 from django_keyspace.kv.writes.invalidation import Change, invalidation_of, is_watched, with_invalidation
 from django_keyspace.operations import Call, Expire, Value
 from django_keyspace.operations.partial_writes import PartialWrite
 from django_keyspace.operations.steps import Steps
 from django_keyspace.store.concurrency.switch_interval import with_short_interval
-from django_keyspace.store.records.record import ValueType, pack_header, payload_of, unchanged, unpack_header
+from django_keyspace.store.records.record import payload_of, unchanged
 
-if TYPE_CHECKING:
-    from django_keyspace.kv.access.storage import Storage
-    from django_keyspace.kv.schema.index_status import IndexState
-
-UNSET: Final[Any] = object()
-"""A timeout that was not given: a new object gets the model's, another keeps its deadline."""
 DELETE: Final[Data] = {}
 """The result of an edit that deletes the object."""
 BLOCK_OBJECTS: Final = 2_000
 BLOCK_OBJECTS_MAX: Final = 10_000
 _BLOCK_BYTES: Final = 4 * 1024 * 1024
 BLOCK_KEYS: Final = 45_000
-_ATTEMPTS_MIN: Final = 100
-_PAUSED_LOSSES: Final = range(2, 10)
-"""The losses after which a writer pauses. Beyond them, it hurries to get ahead of the writers that came later."""
-_PAUSE_ATTEMPTS_MAX: Final = 32
-"""A pause lasts at most as long as this many attempts."""
-_PAUSE_S_MAX: Final = 0.5
-_RANDOM: Final = random.SystemRandom()  # leaves the site's seeded generator alone, and differs after a fork
-RECORD_TAG = int(ValueType.MSGPACK)
-ENTRY_TAG = int(ValueType.BYTES)
 
 Edit = Callable[[bytes, bytes | None, Data | None], Data | None]
 """From an object's key, record and data (None if it does not exist) to its new data, :data:`DELETE`, or None to skip it."""
@@ -78,35 +67,16 @@ def written_models() -> Iterator[set[type]]:
             outer |= written
 
 
-def note_write(storage: Storage) -> None:
+def note_write(access: Access) -> None:
     """Note that the site's code has written objects."""
     if (written := _written.get()) is not None:
-        written.add(storage.model)
-    if transaction_on(storage.alias) is None:  # a transaction's writes stay only once it commits
-        warn_on_rollback(storage.meta.label)
+        written.add(access.storage.model)
+    access.note_write()
 
 
 def partial_write(storage: Storage) -> PartialWrite:
     """Return the counter for a call that writes objects in several blocks."""
     return PartialWrite(f"Objects of {storage.meta.label} written or deleted")
-
-
-def attempts(storage: Storage) -> Iterator[None]:
-    """Allow retries for the alias's ``timeout_ms``, and at least 100 attempts, then raise Conflict."""
-    return limited_attempts(storage.alias_state.config.timeout_ms, f"an object of {storage.meta.label}")
-
-
-def limited_attempts(timeout_ms: int, subject: str) -> Iterator[None]:
-    """Like :func:`attempts`. ``subject`` tells the error what is written."""
-    end_s = steady_s() + timeout_ms / 1000
-    number = 0
-    while number < _ATTEMPTS_MIN or steady_s() < end_s:
-        yield
-        number += 1
-    raise Conflict(
-        f"Other processes changed {subject} during each of {number:,} attempts to write it. "
-        "Try again, or keep a value that changes so often in cache.incr()."
-    )
 
 
 @dataclass(slots=True)
@@ -134,6 +104,7 @@ class Writer:
     """Applies one edit to some objects.
 
     Attributes:
+        access: where the writes go. Maintenance takes no part in a transaction, so it passes a ``StoreAccess``.
         edit: is called again for an object that another process changes meanwhile.
         timeout_of: gives the timeout by the object's key, or :data:`UNSET`. None for maintenance, which keeps deadlines.
         on_stored: is called with each write and its new record, which is None if it has expired already.
@@ -141,11 +112,15 @@ class Writer:
             a constraint.
     """
 
-    storage: Storage
+    access: Access
     edit: Edit
     timeout_of: Callable[[bytes], object] | None = None
     on_stored: Callable[[Write, bytes | None], None] | None = None
     tolerates_duplicates: bool = False
+    storage: Storage = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.storage = self.access.storage
 
     def run(self, records: Iterable[tuple[bytes, bytes | None]], size: int = BLOCK_OBJECTS) -> Steps[int]:
         """Edit objects, given by key and the record that they are believed to have. Returns how many were written.
@@ -153,8 +128,10 @@ class Writer:
         A block has at most ``size`` objects. All objects are checked before the first block is written.
         """
         is_maintenance = self.timeout_of is None
-        if not is_maintenance and (transaction := transaction_for_write(self.storage)):
-            return (yield from self._run_in(transaction, [key for key, _ in records]))
+        if not is_maintenance:
+            self.access.require_writable()
+        if isinstance(self.access, TransactionAccess):
+            return (yield from self._run_in(self.access.transaction, [key for key, _ in records]))
         state = yield from self.storage.schema.for_writing()
         writes = yield from self._plan_writes(state, list(records))
         blocks = list(_split_into_blocks(writes, size))
@@ -175,7 +152,7 @@ class Writer:
             if not any(old for _, old in records):
                 raise
         keys = [key for key, _ in records]
-        current_records = zip(keys, (yield from self.storage.read_many(keys)), strict=True)
+        current_records = zip(keys, (yield from self.storage.committed.read_many(keys)), strict=True)
         return [write for key, old in current_records if (write := self._plan_write(state, key, old))]
 
     def _run_in(self, transaction: Transaction, keys: list[bytes]) -> Steps[int]:
@@ -186,16 +163,16 @@ class Writer:
         state = state._replace(is_verified=False)
         samples = None
         while samples is None:  # another task of the block may write one of the objects while this one waits for a read
-            records = yield from transaction.read(list(map(storage.record_key, keys)), is_for_write=True)
+            records = yield from transaction.read(list(map(storage.meta.record_key, keys)), is_for_write=True)
             keys_and_records = zip(keys, records, strict=True)
             writes = [write for key, old in keys_and_records if (write := self._plan_write(state, key, old))]
             if not writes:
                 return 0
             for write in writes:
-                write.expire = transaction.view.original_expiry(storage.record_key(write.key), write.expire)
+                write.expire = transaction.view.original_expiry(storage.meta.record_key(write.key), write.expire)
             yield from self._read_owners(state, writes, transaction)
             samples = transaction.apply(storage, state, self._atomic_call(state, writes))
-        note_write(storage)
+        note_write(self.access)
         if is_watched(storage) and (invalidation := invalidation_of(storage, _changes_of(writes))):
             transaction.append(transaction.announcements, invalidation)
         self._call_on_stored(writes, samples)
@@ -215,9 +192,9 @@ class Writer:
         ``old`` is the object's record, or None if it has none.
         """
         storage = self.storage
-        stored_data = None if old is None else storage.data_of(old)
+        stored_data = None if old is None else storage.codec.data_of(old)
         # With upgrades, renames and the defaults of new fields. This is the same dict if the data is up to date.
-        current_data = None if stored_data is None else storage.up_to_date_data(stored_data)
+        current_data = None if stored_data is None else storage.codec.up_to_date_data(stored_data)
         new_data = self.edit(key, old, current_data)
         if new_data is None:
             return None
@@ -243,7 +220,9 @@ class Writer:
         if new_data is DELETE:
             return Write(key, old, None, None, old_entries, {}, {})
         new_entries = {entry: index for index in indexes if (entry := index.entry(new_data, key))}
-        return Write(key, old, storage.pack(new_data), storage.expire_of(timeout, old), old_entries, new_entries, {})
+        return Write(
+            key, old, storage.codec.pack(new_data), storage.codec.expire_of(timeout, old), old_entries, new_entries, {}
+        )
 
     def _enforce_checks(self, data: Data) -> None:
         # Maintenance keeps older objects that violate a check. keyspace_reindex lists them.
@@ -280,7 +259,7 @@ class Writer:
                     owners[entry] = write.key if entry in write.new_entries else None
                 # Another object holds the entry. That is an error only if this write needs it.
                 elif write.payload and entry in write.new_entries and not self.tolerates_duplicates:
-                    raise self.storage.duplicate_error(self.storage.data_of_payload(write.payload), index)
+                    raise duplicate_error(self.storage, self.storage.codec.data_of_payload(write.payload), index)
 
     def _refresh_writes(
         self, state: IndexState, writes: list[Write], only_new: bool = False, replan: bool = False
@@ -294,7 +273,7 @@ class Writer:
             replan: plan all writes again, because the schema has changed.
         """
         keys = [write.key for write in writes if write.old is None or not only_new]
-        stored_records = yield from self.storage.read_many(keys)
+        stored_records = yield from self.storage.committed.read_many(keys)
         records = dict(zip(keys, stored_records, strict=True))
         refreshed = []
         for write in writes:
@@ -319,7 +298,9 @@ class Writer:
         while True:
             # A transaction guards the entries only once they are clean, since deleting one would break its guard.
             rows = (yield from transaction.view.fetch(entries)) if transaction else []
-            records = [row.visible for row in rows] if transaction else (yield from self.storage.read_keys(entries))
+            records = (
+                [row.visible for row in rows] if transaction else (yield from self.storage.committed.read_keys(entries))
+            )
             owners = {entry: record and payload_of(record) for entry, record in zip(entries, records, strict=True)}
             if not (yield from self._drop_blocking_orphans(writes, owners)):
                 break
@@ -354,7 +335,7 @@ class Writer:
         schema = self.storage.schema
         losses = 0
         attempt_began_s = 0.0
-        for _ in attempts(self.storage):
+        for _ in self.storage.attempts():
             call = self._atomic_call(state, writes)
             if self.timeout_of is not None and is_watched(
                 self.storage
@@ -363,7 +344,7 @@ class Writer:
             done, result = yield call
             if done:
                 if self.timeout_of is not None:  # the site's own code has made this write, and not maintenance
-                    note_write(self.storage)
+                    note_write(self.access)
                 # With on_stored, the block's last call has read back the new revision and deadlines.
                 with_short_interval(self._call_on_stored, writes, result[-1])
                 break
@@ -454,21 +435,6 @@ def enforce_checks(storage: Storage, data: Data) -> None:
     for check in storage.meta.checks:
         if check.is_violated_by(data):
             raise check.violation(storage.meta.label, data)
-
-
-def pause_after_loss_s(losses: int, attempt_s: float) -> float:
-    """Return how long a writer waits after it has lost so often, in attempts that take so long."""
-    # The first loss is retried at once. After many, the writer stops pausing, to get ahead of later ones.
-    if losses not in _PAUSED_LOSSES:
-        return 0.0
-    longest_s = min(_PAUSE_ATTEMPTS_MAX * attempt_s, _PAUSE_S_MAX)
-    return _RANDOM.uniform(0, longest_s)
-
-
-def make_record(payload: bytes, like: bytes) -> bytes:
-    """Return the record of an object, with the revision and the deadline of another record."""
-    _, _, _, revision, deadline_ms, _ = unpack_header(like)
-    return pack_header(RECORD_TAG, 0, crc32(payload), revision, deadline_ms, 0) + payload
 
 
 def _changes_of(writes: list[Write]) -> list[Change]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from django_keyspace.backend.sync_async.effects import CallMethod
 from django_keyspace.backend.sync_async.shielding import call_in_thread, run_to_completion
@@ -13,11 +13,9 @@ from django_keyspace.backend.tagging.key_value_models import has_tags, objects_c
 from django_keyspace.backend.tagging.names import instance_name, registered_tags
 from django_keyspace.backend.tagging.tables import excluded_fields
 from django_keyspace.exceptions import UnknownOutcome
+from django_keyspace.kv.access.storage import Storage
 from django_keyspace.operations import Call
 from django_keyspace.store.records.record import HEADER_BYTES
-
-if TYPE_CHECKING:
-    from django_keyspace.kv.access.storage import Storage
 
 Change = tuple[bytes | None, bytes | None]
 """An object's record before a write, and its payload afterwards. None means that it does not exist."""
@@ -93,8 +91,8 @@ def _changes_only(storage: Storage, change: Change, field_names: set[str]) -> bo
     record, payload = change
     if record is None or payload is None:
         return False
-    old_data = storage.data_of_payload(record[HEADER_BYTES:])
-    new_data = storage.data_of_payload(payload)
+    old_data = storage.codec.data_of_payload(record[HEADER_BYTES:])
+    new_data = storage.codec.data_of_payload(payload)
     changed_names = {name for name, value in new_data.items() if name not in old_data or old_data[name] != value}
     # A write that changes no field at all may still change the object's deadline.
     return bool(changed_names) and changed_names <= field_names
@@ -104,6 +102,6 @@ def _pk_of(storage: Storage, change: Change) -> object:
     record, payload = change
     if payload is None:
         payload = (record or b"")[HEADER_BYTES:]
-    data = storage.up_to_date_data(storage.unpack(payload))
+    data = storage.codec.up_to_date_data(storage.codec.unpack(payload))
     values = tuple(storage.meta.plans[name].loaded(data[name]) for name in storage.meta.key_names)
     return values[0] if len(values) == 1 else values

@@ -23,6 +23,7 @@ from django.core.management.base import CommandError
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.kv.access.storage import Storage, storage_of
 from django_keyspace.kv.upkeep.dump import origin_of
+from django_keyspace.kv.writes.ids import raise_sequence
 from django_keyspace.tools.cluster.node_client import ask_all
 from django_keyspace.tools.targets import target_from
 from django_keyspace.tools.transfer.model_loading import entries_of
@@ -79,7 +80,9 @@ class EarlierDump:
             dumped_alias = str(first_lines[meta.label_lower].get("alias"))
             # With an explicit alias, the file may be another site's export, so a different origin alone proves nothing.
             if dumped_alias == storage.alias:  # only the model_prefix differs
-                if not names_alias and has_far_less(storage._run(storage.number_of_records()), dumped_objects):
+                if not names_alias and has_far_less(
+                    storage._run(storage.committed.number_of_records()), dumped_objects
+                ):
                     self.doubtful.append(meta.label)
             elif not names_alias or _seems_moved_from(dumped_alias, storage, dumped_objects):
                 self.moved.append(meta.label)
@@ -89,7 +92,7 @@ def _seems_moved_from(dumped_alias: str, storage: Storage, dumped_objects: int) 
     """Return whether a model seems to have moved away from the alias in its dump. Otherwise, that is another site's."""
     if storage.alias != storage.meta.using:
         return False
-    if dumped_alias == "default" and has_far_less(storage._run(storage.number_of_records()), dumped_objects):
+    if dumped_alias == "default" and has_far_less(storage._run(storage.committed.number_of_records()), dumped_objects):
         return True  # a model without Meta.using lives there
     return has_far_less(_count_objects_in(dumped_alias, storage), dumped_objects)
 
@@ -99,7 +102,7 @@ def _count_objects_in(alias: str, storage: Storage) -> int:
     try:
         target_from({"using": alias})  # raises instead of creating a missing folder
         other = storage_of(storage.model, alias)
-        return int(other._run(other.number_of_records()))
+        return int(other._run(other.committed.number_of_records()))
     except (KeyspaceError, CommandError):
         return 0
 
@@ -119,12 +122,12 @@ def _find_new_stores(
     for storage in storages:
         label = storage.meta.label_lower
         location, created_ms = location_and_creation[storage.alias]
-        stored_count = storage._run(storage.number_of_records())
+        stored_count = storage._run(storage.committed.number_of_records())
         # A store keeps a model's schema after the last object has been deleted.
         has_never_held = not stored_count and not _has_schema(storage)
         # Raising the sequence to 0 changes nothing, and returns its current value.
         has_fewer_ids = (
-            storage.meta.auto_field is not None and storage._run(storage.raise_sequence(0)) < dumped_last_ids[label]
+            storage.meta.auto_field is not None and storage._run(raise_sequence(storage, 0)) < dumped_last_ids[label]
         )
         # The third sign is that the store was created after the dump was written.
         if has_never_held or has_fewer_ids or created_ms > os.path.getmtime(path) * 1000:

@@ -14,8 +14,10 @@ from typing import Any, BinaryIO, Final, NamedTuple
 
 from django_keyspace.exceptions import InvalidArgument, KeyspaceError
 from django_keyspace.kv import signals
+from django_keyspace.kv.access.choice import access_to
 from django_keyspace.kv.upkeep.dump import EXPIRED, KEPT, LOADED, Dumped, any_is_stored, read_object, store
 from django_keyspace.kv.writes import bulk_writes
+from django_keyspace.kv.writes.ids import raise_sequence
 from django_keyspace.tools.transfer.compressed_files import COMPRESSED_STARTS
 
 BLOCK_OBJECTS: Final = 500
@@ -193,7 +195,7 @@ class Loader:
             item = read_object(entry.content, using=self._using, ignore_unknown=self._ignore_unknown)
             # The dump records the model's last automatic id, so that the ids of deleted objects are not used again.
             if item.last_id:
-                item.storage._run(item.storage.raise_sequence(item.last_id))
+                item.storage._run(raise_sequence(item.storage, item.last_id))
         except KeyspaceError as error:
             self.flush()
             raise InvalidEntry(entry, error) from error
@@ -249,7 +251,7 @@ class Loader:
         # A natural key may be that of an earlier object in the block.
         if any(item.has_natural_key for item in items):
             return None
-        steps = bulk_writes.load(storage, [(item.obj, item.timeout) for item in items], self._keep_existing)
+        steps = bulk_writes.load(access_to(storage), [(item.obj, item.timeout) for item in items], self._keep_existing)
         try:
             return storage._run(steps)
         except KeyspaceError:

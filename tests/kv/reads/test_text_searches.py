@@ -49,8 +49,8 @@ def test_searches_in_objects_of_several_classes(name: str) -> None:
     for _ in range(120):
         one, other = (Q((f"{field}__{chance.choice(LOOKUPS)}", text())) for field in (name, "y"))
         found = model.objects.filter(chance.choice([one, one | other, one & other, one | ~other, ~(one | other)]))
-        passes = storage.evaluator(found.query.where)
-        assert list(found) == [each for each in objects if passes(storage.current_data(each._state.record))], (
+        passes = storage.codec.evaluator(found.query.where)
+        assert list(found) == [each for each in objects if passes(storage.codec.current_data(each._state.record))], (
             found.query
         )
         matches += 0 < len(found) < 50

@@ -18,8 +18,7 @@ from django_keyspace import kv
 from django_keyspace._platform import IS_WINDOWS
 from django_keyspace.exceptions import NoSpace
 from django_keyspace.kv.integration import checks
-from django_keyspace.kv.schema import field_changes
-from django_keyspace.kv.upkeep import key_migration
+from django_keyspace.kv.upkeep import field_migration, key_migration
 from django_keyspace.store.records.record import ValueType
 from tests.kv.changed_classes import alone as alone
 from tests.kv.changed_classes import define, erase, records, run
@@ -200,7 +199,7 @@ def test_a_full_store_of_an_earlier_release(settings: Any) -> None:
 def test_an_undeclared_rename_loses_nothing(has_record: bool) -> None:
     old = store(f.IntegerField(), [5, 6, 7])
     if not has_record:
-        erase(old, old._storage().schema.fields.key)
+        erase(old, old._storage().codec.fields.key)
     model = define(y=f.IntegerField(default=0))
     for use in (model.objects.first, model.objects.create, run):
         with pytest.raises((kv.ModelChanged, CommandError), match=r"x seems to have been renamed to y.*db_column='x'"):
@@ -336,7 +335,7 @@ def test_a_dry_run_prints_the_plan_and_writes_nothing() -> None:
 
 @pytest.mark.parametrize("writes", range(12))
 def test_an_interrupted_run_can_be_repeated(writes: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("django_keyspace.kv.access.storage.PAGE_ROWS", 1)
+    monkeypatch.setattr("django_keyspace.kv.committed.PAGE_ROWS", 1)
     old = define(a=f.TextField(db_column="c"), gone=f.IntegerField(default=1), kept=f.IntegerField(default=2))
     old.objects.bulk_create([old(a='"12"'), old(a='"\\"b\\""'), old(a="[1]")])
     storage, left = (model := define(b=f.JSONField(db_column="c")))._storage(), iter(range(writes))
@@ -395,7 +394,7 @@ def test_a_write_learns_that_the_values_have_moved() -> None:
 
 def test_a_rename_in_a_store_without_a_field_record() -> None:
     old = store(f.IntegerField(), [5])
-    erase(old, old._storage().schema.fields.key)
+    erase(old, old._storage().codec.fields.key)
     model = define(y=f.IntegerField(db_column="x"))
     model.objects.create(y=6)
     assert [each["x"] for each in records(model)] == [5, 6]
@@ -477,13 +476,13 @@ def test_an_upgrade_is_stored_and_older_code_leaves_it_alone() -> None:
 
 def test_a_write_during_the_conversion_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:
     store(f.TextField(), ["1", "2"])
-    model, rewrite = define(x=f.IntegerField()), field_changes.FieldChanges.rewrite
+    model, rewrite = define(x=f.IntegerField()), field_migration.rewrite
 
-    def after_writes(self: Any, *arguments: Any) -> Any:
+    def after_writes(*arguments: Any) -> Any:
         model.objects.filter(pk=1).update(x=f.F("x") + 10)
         model.objects.filter(pk=2).delete()
-        return rewrite(self, *arguments)
+        return rewrite(*arguments)
 
-    monkeypatch.setattr(field_changes.FieldChanges, "rewrite", after_writes)
+    monkeypatch.setattr(field_migration, "rewrite", after_writes)
     reindex(model)
     assert records(model) == [{"id": 1, "x": 11}]

@@ -14,7 +14,7 @@ import pytest
 from django.core.management import CommandError, call_command
 
 from django_keyspace import kv
-from django_keyspace.kv.schema.field_changes import FieldChanges
+from django_keyspace.kv.upkeep import field_migration
 from django_keyspace.kv.upkeep.migrate_guard import unsafe_changes
 from tests.kv.changed_classes import alone as alone
 from tests.kv.changed_classes import records, run
@@ -154,10 +154,10 @@ def test_later_writes_of_old_workers_are_refused_and_converted_once(old_worker: 
 def test_an_interrupted_conversion_can_be_repeated(old_worker: Worker, monkeypatch: pytest.MonkeyPatch) -> None:
     store_two(old_worker, site.Packed, "null")
     items = site.define(site.LoadedPacked, "null").objects
-    rewrites = [FieldChanges.rewrite]
-    monkeypatch.setattr("django_keyspace.kv.access.storage.PAGE_ROWS", 1)
+    rewrites = [field_migration.rewrite]
+    monkeypatch.setattr("django_keyspace.kv.committed.PAGE_ROWS", 1)
     with monkeypatch.context() as patch, pytest.raises(IndexError):
-        patch.setattr(FieldChanges, "rewrite", lambda *arguments: rewrites.pop()(*arguments))  # noqa: PLW0108
+        patch.setattr(field_migration, "rewrite", lambda *arguments: rewrites.pop()(*arguments))  # noqa: PLW0108
         run()
     with pytest.raises(kv.ModelChanged):
         items.count()

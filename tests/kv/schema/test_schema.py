@@ -192,7 +192,7 @@ def test_new_version_rebuilds_indexes(alias: Place, ask: Ask) -> None:
 
 def test_foreign_record_is_reported(alias: Place, ask: Ask) -> None:
     book = define()
-    key = book._storage().record_key(book._meta.make_key("Emma"))
+    key = book._storage().meta.record_key(book._meta.make_key("Emma"))
     for payload in (b"\xc1", msgpack.packb([1])):
         alias.engine.execute("set", book._storage().database, key, (int(ValueType.MSGPACK), 0, payload), None, "always")
         with pytest.raises(DamagedStore, match=r"is not an object of schema.Book"):

@@ -267,8 +267,8 @@ def test_a_value_that_a_rival_takes_after_the_search_for_it_is_a_conflict() -> N
 
 def test_retries_end(monkeypatch: pytest.MonkeyPatch) -> None:
     times_s = iter(range(0, 10**9, 1000))
-    monkeypatch.setattr("django_keyspace.kv.writes.indexed_writes.steady_s", lambda: next(times_s))
-    monkeypatch.setattr("django_keyspace.kv.writes.indexed_writes._ATTEMPTS_MIN", 2)
+    monkeypatch.setattr("django_keyspace.kv.attempts.steady_s", lambda: next(times_s))
+    monkeypatch.setattr("django_keyspace.kv.attempts._ATTEMPTS_MIN", 2)
 
     @kv.atomic(retry=True)
     def always_loses() -> None:

@@ -72,7 +72,7 @@ def other_deadline(raw: Raw) -> None:
 
 
 def orphan_of_nobody(raw: Raw) -> None:
-    raw.delete(raw.storage.record_key(Person._meta.make_key("p01")))
+    raw.delete(raw.storage.meta.record_key(Person._meta.make_key("p01")))
 
 
 def orphan_beside_the_right_one(raw: Raw) -> None:
@@ -124,7 +124,7 @@ def test_consistent_data_exits_with_0() -> None:
 @pytest.mark.parametrize("payload", [b"\xc1", b"\x90", b"\x81\xa4name\x01", b"\x81\xa4name\xa5other", b"\x81\x01\x02"])
 def test_foreign_records_need_manual_repair(payload: bytes) -> None:
     raw = Raw()
-    raw.write(raw.storage.record_key(Person._meta.make_key("p01")), payload, ValueType.MSGPACK)
+    raw.write(raw.storage.meta.record_key(Person._meta.make_key("p01")), payload, ValueType.MSGPACK)
     said, error = check("samples.Person", fix=True)
     assert f"{'misplaced' if payload[0] == 0x81 else 'unreadable'}: 'p01'\n" in said  # 0x81 begins a map
     assert error is not None and error.endswith("Correct the listed objects, then run keyspace_reindex --all.")
@@ -136,8 +136,8 @@ def test_duplicates_need_manual_repair() -> None:
     raw = Raw()
     one, other = Person.objects.get(pk="p01"), Person.objects.get(pk="p02")
     raw.delete(raw.entry("p02", "email"))
-    data = raw.storage.data_of(other._state.record) | {"email": one.email}
-    raw.write(raw.storage.record_key(other.key_bytes()), raw.storage.pack(data), ValueType.MSGPACK)
+    data = raw.storage.codec.data_of(other._state.record) | {"email": one.email}
+    raw.write(raw.storage.meta.record_key(other.key_bytes()), raw.storage.codec.pack(data), ValueType.MSGPACK)
     said, error = check("samples.Person", fix=True)
     assert "1 duplicate; 0 repaired" in said and "duplicate: 'p02' in index email" in said
     assert error == "Problems that remain: 1. Correct the listed objects, then run keyspace_reindex --all."
@@ -171,7 +171,7 @@ def test_a_long_list_is_cut() -> None:
 
 
 def test_pages(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("django_keyspace.kv.access.storage.PAGE_ROWS", 5)
+    monkeypatch.setattr("django_keyspace.kv.committed.PAGE_ROWS", 5)
     raw = Raw()
     for name in ("p00", "p04", "p05", "p09", "p11"):
         raw.delete(raw.entry(name, "balance"))

@@ -8,7 +8,7 @@ import pytest
 from django.core.management import load_command_class
 from django.core.management.base import BaseCommand
 
-from django_keyspace.kv.upkeep import index_repair
+from django_keyspace.kv.schema import index_checks
 
 DOCS = Path(__file__).parents[3] / "docs"
 PAGE = "".join((DOCS / name).read_text(encoding="utf-8") for name in ("start/models.md", "reference/model-rules.md"))
@@ -40,14 +40,14 @@ def test_every_command_has_its_flags_and_a_section(name: str) -> None:
 
 def test_every_kind_of_drift_is_documented() -> None:
     kinds = {
-        index_repair.MISSING,
-        index_repair.WRONG,
-        index_repair.DEADLINE,
-        index_repair.ORPHAN,
-        index_repair.UNREADABLE,
-        index_repair.DUPLICATE,
-        index_repair.UNFILLED,
-        index_repair.MISPLACED,
+        index_checks.MISSING,
+        index_checks.WRONG,
+        index_checks.DEADLINE,
+        index_checks.ORPHAN,
+        index_checks.UNREADABLE,
+        index_checks.DUPLICATE,
+        index_checks.UNFILLED,
+        index_checks.MISPLACED,
     }
     assert len(kinds) == 8
     assert [kind for kind in kinds if f"| `{kind}` |" not in PAGE] == []

@@ -16,9 +16,8 @@ from django.db import models as f
 
 from django_keyspace import kv
 from django_keyspace.kv import registry
-from django_keyspace.kv.access.storage import Storage
 from django_keyspace.kv.integration import checks
-from django_keyspace.kv.upkeep import index_repair
+from django_keyspace.kv.schema import index_checks
 from django_keyspace.store.records.record import ValueType
 from tests.kv.drift import drift, listed
 
@@ -36,7 +35,7 @@ def define(*, meta: dict[str, Any] | None = None, **fields: Any) -> Any:
 
 @pytest.fixture(autouse=True)
 def small_pages(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    monkeypatch.setattr("django_keyspace.kv.access.storage.PAGE_ROWS", PAGE_ROWS)
+    monkeypatch.setattr("django_keyspace.kv.committed.PAGE_ROWS", PAGE_ROWS)
     yield
     registry.forget(registry.get_model("reindex.book"))
 
@@ -121,7 +120,7 @@ def test_foreign_records_are_listed() -> None:
     books(3)
     book = define(meta={"indexes": ["pages"]})
     storage = book._storage()
-    key = storage.record_key(book._meta.make_key("b001"))
+    key = storage.meta.record_key(book._meta.make_key("b001"))
     storage._send_operation("set", storage.database, key, (int(ValueType.MSGPACK), 0, b"\xc1"), None, "always")
     with pytest.raises(CommandError, match=r"reindex\.Book 'b001': it cannot be read"):
         reindex()
@@ -141,18 +140,18 @@ def visits(monkeypatch: pytest.MonkeyPatch) -> Any:
         kill_at: int | None = None
         between: Any = None
 
-    visits, inspect = Visits(), index_repair.inspect_records
+    visits, inspect = Visits(), index_checks.inspect_records
 
-    def counted(self: Storage, last: bytes | None) -> Any:
+    def counted(committed: Any, last: bytes | None) -> Any:
         visits.pages += 1
         if visits.pages == visits.kill_at:
             raise Killed
-        page = yield from inspect(self, last)
+        page = yield from inspect(committed, last)
         if visits.between:
             visits.between(visits.pages)
         return page
 
-    monkeypatch.setattr(index_repair, "inspect_records", counted)
+    monkeypatch.setattr(index_checks, "inspect_records", counted)
     return visits
 
 

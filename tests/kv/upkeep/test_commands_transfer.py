@@ -139,7 +139,7 @@ def test_lines_use_djangos_format() -> None:
 
 def test_all_models_in_pages(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, only_models: Any) -> None:
     only_models("samples")
-    monkeypatch.setattr("django_keyspace.kv.access.storage.PAGE_ROWS", 5)
+    monkeypatch.setattr("django_keyspace.kv.committed.PAGE_ROWS", 5)
     before = [(obj.pk, obj.email, obj.seen, obj.balance, obj.tags) for obj in people()]
     Visit(day=datetime.date(2024, 1, 2), number=5, page="/").save()
     file = tmp_path / "all.jsonl"
@@ -302,7 +302,7 @@ def test_bad_input(tmp_path: Path, written: Any) -> None:
     Note(id=1).save()
     file = tmp_path / "dump.jsonl"
     file.write_text("the last dump")
-    storage._send_operation("set", storage.database, storage.record_key(b"x"), (1, 0, b"\xc1"), None, "always")
+    storage._send_operation("set", storage.database, storage.meta.record_key(b"x"), (1, 0, b"\xc1"), None, "always")
     with pytest.raises(CommandError, match=r"is not an object of samples.Note.* The dump is not complete\."):
         call_command("keyspace_dump_models", "samples.note", output=str(file), stderr=io.StringIO())
     assert file.read_text() == "the last dump" and list(tmp_path.glob("*.new")) == []

@@ -186,7 +186,7 @@ def test_renew_timeout(define: Define, name: str, renews: bool) -> None:
     WRITES[name](key)
     assert (key.ttl() > 100) is renews
     storage = model._storage()
-    (entry,) = storage.entries({"name": "a"}, key.key_bytes())
+    (entry,) = storage.codec.entries({"name": "a"}, key.key_bytes())
     assert (storage._send_operation("ttl", storage.database, entry) > 100_000) is renews
 
 

@@ -14,7 +14,7 @@ from unittest.mock import patch
 import pytest
 
 from django_keyspace.exceptions import NoConnection
-from django_keyspace.kv.access.storage import Storage
+from django_keyspace.kv.committed import CommittedRecords
 from django_keyspace.testing import running_cluster, running_node
 from django_keyspace.tools.transfer.model_loading import Loader
 from tests.kv.samples import Note, Person
@@ -141,7 +141,7 @@ def test_an_outage_is_not_blamed_on_the_file(command: list[str], tmp_path: Path,
     file.write_text('{"model": "samples.note", "pk": 7, "fields": {"text": "old"}}\n')
     outage = NoConnection("No node answers.")
     with (
-        patch.object(Storage, "number_of_records", side_effect=outage),
+        patch.object(CommittedRecords, "number_of_records", side_effect=outage),
         patch.object(Loader, "flush", side_effect=outage),
     ):
         ran = run(*command, file)

@@ -1,0 +1,64 @@
+"""The access inside ``kv.atomic()``: reads are guarded, and writes wait for the block's commit."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+from django_keyspace.kv.access.announced_writes import AnnouncedWrite
+from django_keyspace.kv.access.base import Access
+from django_keyspace.kv.access.storage import Storage
+from django_keyspace.kv.access.transaction import Transaction
+from django_keyspace.operations.steps import Steps
+
+if TYPE_CHECKING:
+    from django_keyspace.kv.model import Model
+
+
+class TransactionAccess(Access):
+    """The objects of one model, with the pending writes of a transaction on its alias."""
+
+    __slots__ = ("transaction",)
+
+    is_direct = False
+
+    def __init__(self, storage: Storage, transaction: Transaction) -> None:
+        self.storage = storage
+        self.transaction = transaction
+
+    def read(self, keys: Sequence[bytes], is_for_write: bool = False) -> Steps[list[bytes | None]]:
+        return self.transaction.read(keys, is_for_write)
+
+    def ttl_ms(self, key: bytes) -> Steps[int | None]:
+        return self.transaction.view.ttl(self.storage.meta.record_key(key))
+
+    def instance(self, record: bytes, deferred: Collection[str] = ()) -> Any:
+        obj = self.storage.codec.instance(record, deferred)
+        self.transaction.objects.note_read(obj)
+        return obj
+
+    def require_writable(self) -> None:
+        self.transaction.require_open()
+
+    def refuse_repeated_change(self, obj: Model) -> None:
+        if self.storage.codec.key_as_read(obj) is not None:
+            self.transaction.objects.refuse_if_read_before(obj)
+
+    def record_to_edit(self, key: bytes) -> Steps[bytes | None]:
+        """Return None, since a writer reads the records of a transaction itself."""
+        yield from ()
+        return None
+
+    def write_and_announce(self, announced_write: AnnouncedWrite) -> Steps[bool]:
+        result = yield from announced_write.write
+        self.transaction.append(self.transaction.announcements, announced_write)
+        return result
+
+    def note_write(self) -> None:
+        """A pending write stays only once it is committed, so the commit notes it."""
+
+    def remember_state(self, obj: Model, markers: Iterable[str]) -> None:
+        self.transaction.objects.remember_state(obj, markers)
+
+    def remember_values(self, obj: Model, before: Mapping[str, Any]) -> None:
+        self.transaction.objects.remember_values(obj, before)
