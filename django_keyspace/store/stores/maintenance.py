@@ -111,6 +111,7 @@ class ReplicatedMaintenance(BaseMaintenance):
 
     def tick(self) -> None:
         """Do one second's upkeep."""
+        self._store.save_hit_counts()
         self._store.write_back()
         super().tick()
 

@@ -250,6 +250,12 @@ class ReplicatedStore(WritableStore):
         limit_bytes = min(used_bytes, self.limit_bytes)
         environment.usage.begin(used_bytes, limit_bytes, context.log_time_ms)
 
+    def save_hit_counts(self) -> None:
+        """Add the latest hits and misses to the usage file, so that the hit ratio outlasts a kill of the node."""
+        environment = self.handle.environment
+        if environment is not None:
+            environment.usage.refresh()
+
     def write_back(self) -> None:
         """Keep dirty pages from piling up. The kernel would write them in one burst, which delays the journal's syncs."""
         if self.dirtied_bytes - self._written_back_bytes < pacing.STEP_BYTES:

@@ -27,6 +27,7 @@ from django_keyspace.exceptions import (
 from django_keyspace.operations import MODELS_BASE
 from django_keyspace.scripting import ScriptRunner, script_call
 from django_keyspace.store import Store, StoreOptions, clock
+from django_keyspace.store.environment.access_frequency import Usage
 from django_keyspace.store.environment.environment import META_RETIRED
 from django_keyspace.store.records.record import HEADER_BYTES, unpack_header
 from django_keyspace.store.stores import handle as handle_module
@@ -378,6 +379,16 @@ def test_an_embedded_store_does_sweep_by_itself(tmp_path: Path, monkeypatch: pyt
     with store.snapshot() as snapshot:
         assert snapshot.txn.stat(snapshot.environment.databases[0])["entries"] == 0
     store.shutdown()
+
+
+def test_hits_and_misses_are_saved_before_the_store_closes(make: Make) -> None:
+    store = make()
+    write(store, set_call(b"a"))
+    for key in (b"a", b"a", b"missing"):
+        store.read_at(START_MS, "get", 0, key)
+    store._maintenance.tick()
+    after_a_kill = Usage(store.path, MIB, makes_file=False).figures()
+    assert (after_a_kill["hits"], after_a_kill["misses"]) == (2, 1)
 
 
 def test_key_expiries_make_a_sweep_due(make: Make) -> None:
