@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import functools
+from collections.abc import Callable
 from typing import Any, Final
 
 from django.contrib import admin
 from django.http import HttpRequest, HttpResponse
 from django.urls import URLPattern, path
+
+from django_keyspace.exceptions import TransportError
 
 _ROUTES: Final = {
     "changelist": "",
@@ -30,10 +34,28 @@ class StoreAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
 
     def get_urls(self) -> list[URLPattern]:
         """Return the page's own URLs, without the ORM's add, change and history views."""
-        view = self.admin_site.admin_view(self._dispatch)
+        view = _reporting_outages(self.admin_site.admin_view(self._dispatch))
         return [path(route, view, {"page": page}, f"django_keyspace_store_{page}") for page, route in _ROUTES.items()]
 
     def _dispatch(self, request: HttpRequest, page: str, alias: str | None = None) -> HttpResponse:
         from django_keyspace.dashboard.views import StoreViews
 
         return StoreViews(self).respond(request, page, alias)
+
+
+def _reporting_outages(view: Callable[..., HttpResponse]) -> Callable[..., HttpResponse]:
+    """Wrap an admin view, so that it answers even if the store with the user's session is down.
+
+    The views handle their own failures, but the admin loads the session before it calls them.
+    """
+
+    @functools.wraps(view)
+    def respond(request: HttpRequest, **arguments: Any) -> HttpResponse:
+        try:
+            return view(request, **arguments)
+        except TransportError:
+            from django_keyspace.dashboard.views import session_outage
+
+            return session_outage()
+
+    return respond

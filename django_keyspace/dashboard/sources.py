@@ -58,13 +58,6 @@ def attempt(function: Callable[[], T]) -> tuple[T | None, str]:
         return None, display(str(error))
 
 
-def overview(alias: str) -> dict[str, Any]:
-    """Return an alias's line in the list of stores."""
-    statistics, error = attempt(lambda: statistics_of(target_of(alias)))
-    verdict, _ = attempt(lambda: health_and_nodes(target_of(alias))[0] if statistics else None)
-    return {"alias": alias, "error": error, "verdict": verdict, **(statistics or {})}
-
-
 def statistics_of(target: Target) -> dict[str, Any]:
     """Return a store's statistics, formatted for the templates.
 

@@ -25,7 +25,7 @@ from django_keyspace.dashboard.masking import mask
 from django_keyspace.operations import MODELS_BASE
 from django_keyspace.store.stats import fill_history
 from django_keyspace.store.stats.slow_calls import note_in_folder
-from django_keyspace.testing import running_node
+from django_keyspace.testing import running_cluster, running_node
 from django_keyspace.tools.top import Top
 from tests.management.conftest import KINDS, Place, alias_at, one_node, place_of, three_nodes
 
@@ -150,6 +150,17 @@ def test_every_listed_prefix_is_found(naming: dict[str, Any], tmp_path: Path, se
         assert links_to_keys(client.get(url).content.decode()) == [link]
         values += re.findall('"keyspace-value">(.*?)<', client.get(link).content.decode())
     assert sorted(values) == ["a cart", "a user", "another version"]
+
+
+@pytest.mark.parametrize(
+    ("text", "found"),
+    [("my key", ["my key"]), (" my key ", ["my key"]), ("my ", ["my key"]), (":1:my ", ["my key"]), (" m", [" my"])],
+)
+def test_spaces_in_a_search_count_unless_they_are_stray(text: str, found: list[str], tmp_path: Path) -> None:
+    with caches_at(str(tmp_path)):
+        caches["default"].set_many({"my key": 1, "mykey": 1, " my": 1})
+        response = client_of("view_store").get(STORE, {"prefix": text})
+        assert [row["name"] for row in response.context["search"]["rows"]] == found
 
 
 def test_a_collection_is_shown_with_its_first_members(place: Place) -> None:
@@ -355,6 +366,29 @@ def test_an_outage_is_shown() -> None:
         for page in ("/admin/django_keyspace/store/", STORE, f"{STORE}?prefix=a"):
             answer = client.get(page)
             assert answer.status_code == 200 and "No node answers" in answer.content.decode()
+
+
+def test_a_cluster_without_a_leader_is_named(settings: Any) -> None:
+    with running_cluster() as cluster:
+        entry = {"BACKEND": "django_keyspace.backend.DurableCache", "LOCATION": cluster.location}
+        settings.CACHES = {"default": entry | {"OPTIONS": {"timeout_ms": 2000}}}
+        with_sql_session = client_of(superuser=True)
+        with_sql_session.get("/admin/")  # its middleware keeps this engine
+        with override_settings(SESSION_ENGINE="django_keyspace.sessions"):
+            with_session_in_cluster = Client()
+            with_session_in_cluster.force_login(User.objects.get())
+            assert with_session_in_cluster.get(STORE).status_code == 200
+        leader = cluster.leader()
+        cluster.followers()[0].kill()
+        leader.kill()
+
+        for page in ("/admin/django_keyspace/store/", STORE):
+            response = with_sql_session.get(page)
+            assert response.status_code == 200
+            assert "No node leads. 1 of 3 voters answer" in response.text and "errornote" not in response.text
+            response = with_session_in_cluster.get(page)
+            assert response.status_code == 503
+            assert "The cluster has no leader." in response.text and "127.0.0.1" not in response.text
 
 
 def test_page_uses_no_external_resources(tmp_path: Path) -> None:
