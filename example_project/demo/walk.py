@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from importlib.util import find_spec
 
 from django.conf import settings
+from reader.visitors import COOKIE_NAME
 
 from demo.browser import Answer, Browser
 from demo.expectations import expect
@@ -117,7 +118,7 @@ class Walk:
         expect(not missing, f"The most-read list lacks {', '.join(sorted(missing))}.")
 
     def recently_read(self) -> None:
-        """The session remembers what this visitor read, latest first; a stranger has no such list."""
+        """The site remembers what this visitor read, latest first; a stranger has no such list."""
         shown = self.page("/").element("recent").split()
         expected = ["json", *(name for name in reversed(PAGES) if name != "json")]
         expect(shown == expected, f'"Recently read" shows {shown}, expected {expected}.')
@@ -174,8 +175,8 @@ class Walk:
         for name in PAGES:
             expect(f">page:{name}<" in answer.body, f"/cache/ does not list the key page:{name}.")
         expect("Rendered pages" in answer.text and "×" in answer.text, "/cache/ shows no gain for any page.")
-        secrets = [cookie.value for cookie in self.visitor.cookies if cookie.name == settings.SESSION_COOKIE_NAME]
-        expect(secrets and not any(str(value) in answer.body for value in secrets), "/cache/ shows a session key.")
+        secrets = [str(cookie.value).partition(":")[0] for cookie in self.visitor.cookies if cookie.name == COOKIE_NAME]
+        expect(secrets and not any(token in answer.body for token in secrets), "/cache/ shows a visitor's token.")
 
     def forget_pages(self) -> None:
         """The button drops the rendered pages and nothing else; without the form's token it does nothing."""
@@ -191,7 +192,7 @@ class Walk:
         expect(answer.element("views") == str(views + 1), "Forgetting the pages changed a view counter.")
 
     def second_process(self) -> None:
-        """Another server process has the page, the session and the counters too."""
+        """Another server process has the page, the visitor and the counters too."""
         views = int(self.page("/module/json/").element("views"))
         self.visitor.site = self.second_site
         answer = self.page("/module/json/")

@@ -38,6 +38,7 @@ MIDDLEWARE = [
     "django.middleware.security.SecurityMiddleware",
     "reader.middleware.content_security_policy",
     "django.contrib.sessions.middleware.SessionMiddleware",
+    "reader.visitors.remember_visitor",
     "django.middleware.common.CommonMiddleware",
     "django.middleware.csrf.CsrfViewMiddleware",
     "django.middleware.clickjacking.XFrameOptionsMiddleware",
@@ -77,7 +78,7 @@ CACHES = {
     },
 }
 SESSION_ENGINE = "django_keyspace.sessions"
-SESSION_CACHE_ALIAS = "records"  # a visitor whose session was evicted would lose their bookmarks
+SESSION_CACHE_ALIAS = "records"  # a user whose session was evicted would be logged out
 SESSION_COOKIE_HTTPONLY = True
 SESSION_COOKIE_SAMESITE = "Lax"
 

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from django.contrib import admin
+from django.db.models import TextField
 from django.forms import ModelForm
 from django.http import HttpRequest
 
 from django_keyspace import kv
 from reader import visitors
+from reader.forms import NoteField
 from reader.models import Bookmark
 
 
@@ -21,6 +23,7 @@ class BookmarkAdmin(kv.ModelAdmin):
     search_fields = ["module", "note"]
     date_hierarchy = "saved_at"
     show_facets = admin.ShowFacets.ALWAYS
+    formfield_overrides = {TextField: {"form_class": NoteField}}
     actions = ["mark_read"]
     view_on_site = False  # only its owner can open a bookmark's page
 

@@ -44,7 +44,7 @@ def bookmarks(request: HttpRequest) -> HttpResponse:
         "form": form,
         "page": page,
         "is_filtered": any(request.GET.get(name) for name in ("shelf", "stars")),
-        # The token is a secret of the session, like its key.
+        # The token is the visitor's secret, like a session's key.
         "plan": page.object_list.explain().replace(repr(visitor), "you"),
         "done": request.GET.get("done", ""),
     }

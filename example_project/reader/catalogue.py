@@ -7,6 +7,7 @@ is imported only after ``find_module`` has accepted it.
 
 from __future__ import annotations
 
+import difflib
 import importlib.metadata
 import importlib.util
 import os
@@ -83,6 +84,21 @@ def submodules(name: str, spec: ModuleSpec) -> list[str]:
     found = pkgutil.iter_modules(list(spec.submodule_search_locations or []))
     names = (f"{name}.{info.name}" for info in found)
     return sorted(child for child in names if name_is_allowed(child))
+
+
+def closest_inner_module(package: str, parts: list[str]) -> str:
+    """Follow misspelled parts down from a package, as far as they resemble modules: "os" and ["pth"] give "os.path"."""
+    name = package
+    for part in parts:
+        spec = find_module(name)
+        children = submodules(name, spec) if spec else []
+        children += [alias for alias in ALIASES if alias.rpartition(".")[0] == name]
+        child_by_part = {child.rpartition(".")[2].lower(): child for child in children}
+        matches = difflib.get_close_matches(part.lower(), child_by_part, n=1, cutoff=0.7)
+        if not matches:
+            break
+        name = child_by_part[matches[0]]
+    return name
 
 
 def all_modules() -> list[Module]:

@@ -10,12 +10,21 @@ from django_keyspace import kv
 from reader.models import Bookmark
 
 
+class NoteField(forms.CharField):
+    """Counts a line break as one character, as the browser does while you type. The browser then sends two."""
+
+    def to_python(self, value: Any) -> Any:
+        """Return the text with plain line breaks."""
+        return super().to_python(value).replace("\r\n", "\n")
+
+
 class BookmarkForm(kv.ModelForm):
     """Edits a bookmark. A hidden revision field detects changes made in another tab."""
 
     class Meta:
         model = Bookmark
         fields = ("module", "shelf", "stars", "note")
+        field_classes = {"note": NoteField}
         widgets = {
             "module": forms.TextInput(attrs={"autocapitalize": "none"}),
             "note": forms.Textarea(attrs={"rows": 4}),

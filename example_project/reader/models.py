@@ -25,7 +25,7 @@ def validate_shown(name: str) -> None:
 
 
 class Visitor(kv.Model):
-    """A visitor, identified by a token in the session. Expires after 30 days without a visit."""
+    """A visitor, identified by a token in a cookie. Expires after 30 days without a visit."""
 
     token = models.CharField(max_length=TOKEN_LENGTH)
     reads = models.PositiveIntegerField(default=0)
@@ -81,6 +81,10 @@ class Bookmark(kv.Model):
 
     def __str__(self) -> str:
         return self.module
+
+    def unique_error_message(self, model_class: type, unique_check: tuple[str, ...]) -> ValidationError:
+        """Name the module. Django's message would name the fields, of which the form shows only one."""
+        return ValidationError("A bookmark for %(module)s already exists.", "unique_together", {"module": self.module})
 
     def get_absolute_url(self) -> str:
         """Return the URL of the edit page."""

@@ -7,7 +7,7 @@ from django.views.decorators.http import require_safe
 
 from django_keyspace.cache import get_cache
 from django_keyspace.exceptions import NotSupported
-from reader.catalogue import CATALOGUE_TIMEOUT_S, all_modules
+from reader.catalogue import CATALOGUE_TIMEOUT_S, all_modules, closest_inner_module
 
 
 @require_safe
@@ -19,15 +19,15 @@ def complete(request: HttpRequest) -> JsonResponse:
 
 
 def did_you_mean(text: str) -> list[str]:
-    """Return the module names within two edits of the text, nearest first. Of a dotted name, only the package counts."""
-    package, _, _ = text.partition(".")
+    """Return the module names within two edits of the text, nearest first. A dotted name is corrected part by part."""
+    package, *inner_parts = text.split(".")
     index_names()
     records = get_cache("records")
     try:
         keys = records.match_similar(name_key(package), distance=2, max_keys=5)
     except NotSupported:  # The search extra isn't installed.
         return []
-    return list(records.get_many(keys).values())
+    return [closest_inner_module(name, inner_parts) for name in records.get_many(keys).values()]
 
 
 def name_key(text: str) -> str:

@@ -58,8 +58,10 @@ def index(request: HttpRequest) -> HttpResponse:
         if wait_s:
             return _too_many_searches(request, wait_s)
         context["found"] = catalogue.search(catalogue.all_modules(), text)
-        if not context["found"]:
-            context["similar"] = names.did_you_mean(text)
+        # A misspelled name may occur inside another, as "emal" does in "tracemalloc".
+        found_names = [module.name for module in context["found"]]
+        if not any(name.lower().startswith(text.lower()) for name in found_names):
+            context["similar"] = [name for name in names.did_you_mean(text) if name not in found_names]
     else:
         # Also a function, so a cached fragment saves loading the catalogue.
         context["groups"] = lambda: catalogue.grouped(catalogue.all_modules())

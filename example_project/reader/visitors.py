@@ -5,25 +5,48 @@ from __future__ import annotations
 import secrets
 from datetime import timedelta
 
-from django.http import HttpRequest
+from django.http import HttpRequest, HttpResponse
 from django.utils import timezone
+from django.utils.cache import patch_vary_headers
 
 from django_keyspace import kv
+from reader.middleware import View
 from reader.models import TOKEN_LENGTH, VISITOR_TIMEOUT, Read, Visitor
 
 RECENT_MAX = 8
+COOKIE_NAME = "visitor"
+COOKIE_AGE = timedelta(days=400)
+"""The longest time that browsers allow. It restarts with each visit."""
 
 
 def get_token(request: HttpRequest) -> str | None:
-    """Return the visitor's token, or None if the session has none."""
-    token: str | None = request.session.get("visitor")
-    return token
+    """Return the visitor's token, or None for a new visitor. It has its own cookie, because bookmarks outlast a session."""
+    if not hasattr(request, "visitor_token"):
+        request.visitor_token = request.get_signed_cookie(COOKIE_NAME, default=None)
+    return request.visitor_token
 
 
 def get_or_create_token(request: HttpRequest) -> str:
-    """Return the visitor's token. A session that has none gets one."""
-    token: str = request.session.setdefault("visitor", secrets.token_hex(TOKEN_LENGTH // 2))
-    return token
+    """Return the visitor's token. A new visitor gets one."""
+    request.visitor_token = get_token(request) or secrets.token_hex(TOKEN_LENGTH // 2)
+    return request.visitor_token
+
+
+def remember_visitor(get_response: View) -> View:
+    """Return a middleware that sets or renews the cookie with the token, for the pages that have used it."""
+
+    def middleware(request: HttpRequest) -> HttpResponse:
+        response = get_response(request)
+        if not hasattr(request, "visitor_token"):
+            return response
+        patch_vary_headers(response, ["Cookie"])
+        if request.visitor_token:
+            response.set_signed_cookie(
+                COOKIE_NAME, request.visitor_token, max_age=COOKIE_AGE, httponly=True, samesite="Lax"
+            )
+        return response
+
+    return middleware
 
 
 def record_visit(request: HttpRequest, reads: int = 0) -> Visitor:

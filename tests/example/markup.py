@@ -27,3 +27,8 @@ class Balance(HTMLParser):
 
 def text_of(response) -> str:
     return response.content.decode()
+
+
+def token_of(browser) -> str:
+    """Return the visitor's token from the signed cookie of a test client."""
+    return browser.cookies["visitor"].value.partition(":")[0]

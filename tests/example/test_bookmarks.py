@@ -7,7 +7,7 @@ import re
 import pytest
 from django.test import Client
 
-from tests.example.markup import Balance, text_of
+from tests.example.markup import Balance, text_of, token_of
 
 
 def fields(**changed: str) -> dict[str, str]:
@@ -68,11 +68,31 @@ def test_errors_are_shown_next_to_the_field(browser, changed, sentence):
     assert listed(browser) == []
 
 
+def test_a_line_break_in_a_note_counts_as_one_character(browser):
+    add(browser, note="line\r\n" * 99 + "12345")
+    assert the_bookmark().note == "line\n" * 99 + "12345"
+
+
+def test_bookmarks_outlast_the_session_and_a_run_on_another_store(browser, site, tmp_path):
+    add(browser)
+    first_stores = site.CACHES
+    site.CACHES = {
+        alias: entry | {"LOCATION": str(tmp_path / "other" / alias)} for alias, entry in first_stores.items()
+    }
+    add(browser, module="stat")
+    site.CACHES = first_stores
+    browser.cookies.pop(site.SESSION_COOKIE_NAME, None)
+    assert listed(browser) == ["json"]
+    response = browser.get("/bookmarks/")
+    assert response.cookies["visitor"]["max-age"] == 400 * 86_400
+    assert response["Vary"] == "Cookie"
+
+
 def test_a_module_is_bookmarked_once(browser):
     add(browser)
     response = browser.post("/bookmarks/new/", fields())
     assert response.status_code == 422
-    assert "already exists." in text_of(response)
+    assert "A bookmark for json already exists." in text_of(response)
     add(Client())  # another visitor's bookmark is separate
     add(browser, module="stat")
     (path,) = re.findall(r'href="(/bookmarks/\d+/)">stat<', text_of(browser.get("/bookmarks/")))
@@ -94,14 +114,14 @@ def test_filters_and_orders_come_from_indexes(browser):
     assert "index visitor, saved_at, backwards" in shown_plan(browser)
     assert "index visitor, shelf, saved_at" in shown_plan(browser, "?shelf=now")
     assert "index visitor, stars, saved_at" in shown_plan(browser, "?stars=4&order=stars")
-    assert browser.session["visitor"] not in text_of(browser.get("/bookmarks/?shelf=now"))
+    assert token_of(browser) not in text_of(browser.get("/bookmarks/?shelf=now"))
 
 
 def test_the_list_has_pages(browser):
     from reader.models import Bookmark
 
     add(browser)
-    token = browser.session["visitor"]
+    token = token_of(browser)
     Bookmark.objects.bulk_create([Bookmark(visitor=token, module=f"json.m{number}") for number in range(24)])
     pages = [listed(browser, f"?page={number}&order=oldest") for number in (1, 2, 3)]
     assert [len(page) for page in pages] == [10, 10, 5]
@@ -185,7 +205,7 @@ def test_visitors_and_their_reads_are_objects(browser):
     for name in ("colorsys", "stat", "colorsys"):
         browser.get(f"/module/{name}/")
     visitor = Visitor.objects.get()
-    assert (visitor.token, visitor.reads) == (browser.session["visitor"], 3)
+    assert (visitor.token, visitor.reads) == (token_of(browser), 3)
     assert visitor.ttl() > VISITOR_TIMEOUT.total_seconds() - 3600
     assert Read.objects.filter(visitor=visitor.token).count() == 2
     assert re.search(r"<dt>Visitors</dt><dd>1 ", text_of(browser.get("/cache/")))

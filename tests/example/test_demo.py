@@ -154,9 +154,9 @@ class Visitor:
         while (answer := self.browser.get(path)).status != 200:
             assert time.monotonic() < give_up_s, answer.text
 
-    def session(self) -> str:
-        (value,) = (cookie.value for cookie in self.browser.cookies if cookie.name == "sessionid")
-        return value
+    def token(self) -> str:
+        (value,) = (cookie.value for cookie in self.browser.cookies if cookie.name == "visitor")
+        return value.partition(":")[0]
 
 
 @pytest.mark.slow
@@ -170,7 +170,7 @@ def test_cluster_reports_a_lost_majority_and_recovers_its_data(tmp_path):
         second = run_demo(tmp_path, "--cluster", "--port", "0")
         assert (second.returncode, "is in use by node n" in second.stderr) == (1, True), second.stdout + second.stderr
         visitor.wait_for_page("/module/colorsys/")
-        session = visitor.session()
+        token = visitor.token()
         for name in ("n1", "n2"):
             visitor.press("kill", name)
         lost = visitor.wait_for("lost")
@@ -185,7 +185,7 @@ def test_cluster_reports_a_lost_majority_and_recovers_its_data(tmp_path):
         visitor.press("start", "n2")
         rows = visitor.wait_for("good")["rows"]
         visitor.wait_for_page("/module/colorsys/")
-        assert visitor.session() == session
+        assert visitor.token() == token
         process.send_signal(signal.SIGINT)
         assert process.wait(60) == 0
         assert "[n1] has ended, exit code -9" in process.stdout.read()

@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(not shutil.which("chromedrive
 
 COUNT_SUBMISSIONS = """
 window.submissions = 0;
-addEventListener("submit", (event) => { event.preventDefault(); window.submissions += 1; });
+addEventListener("submit", (event) => { window.submissions += !event.defaultPrevented; event.preventDefault(); });
 """
 """Keeps the page open, as a slow answer would."""
 SHOW_MESSAGES = """
@@ -74,6 +74,26 @@ def test_a_double_click_on_kill_stops_one_node(switched, site_url, chrome):
     assert [node.done for node in switched.values()] == [[], ["killed"], []]
 
 
+def test_enter_twice_on_kill_does_not_start_the_node_again(switched, site_url, chrome):
+    chrome.get(f"{site_url}status/")
+    button = chrome.find_elements("css selector", "td.switch button")[1]
+    # The second Enter follows as soon as the answer to the first has arrived and changed the page.
+    press_again = """
+    const [button, real] = [arguments[0], window.fetch];
+    window.fetch = async (url, options) => {
+      const answer = await real(url, options);
+      if (options.method !== "POST") { window.fetch = real; button.click(); window.isPressedAgain = true; }
+      return answer;
+    };
+    """
+    chrome.execute_script(press_again, button)
+    button.send_keys("\n")
+    wait = WebDriverWait(chrome, 60, 0.05)
+    wait.until(lambda _: chrome.execute_script("return window.isPressedAgain"))
+    wait.until_not(lambda _: chrome.find_elements("css selector", "[aria-busy]"))
+    assert switched["n2"].done == ["killed"]
+
+
 def test_messages_do_not_move_another_kill_button_under_the_mouse(switched, site_url, chrome):
     chrome.get(f"{site_url}status/")
     button = chrome.find_element("css selector", "td.switch button")
@@ -94,3 +114,20 @@ def test_save_in_the_admin_sends_its_form_once(address, chrome):
     chrome.find_element("name", "password").send_keys("only for this test\n")
     save = WebDriverWait(chrome, 60, 0.05).until(lambda _: chrome.find_element("name", "_save"))
     assert submissions_of_a_double_click(chrome, save) == 1
+
+
+def test_invalidate_and_delete_in_the_admin_send_their_forms_once(address, chrome):
+    chrome.get(address)  # caches the catalogue
+    store = f"{address}admin/django_keyspace/store/default/"
+    chrome.get(store)
+    chrome.find_element("name", "username").send_keys("ada")
+    chrome.find_element("name", "password").send_keys("only for this test\n")
+    tag = WebDriverWait(chrome, 60, 0.05).until(lambda _: chrome.find_element("name", "tag"))
+    chrome.execute_script(COUNT_SUBMISSIONS)
+    tag.send_keys("modules\n\n")
+    assert chrome.execute_script("return window.submissions") == 1
+
+    key = b":1:catalogue".hex()
+    for page, button in (("key/", "button[name=tag]"), ("key/delete/", ".keyspace [type=submit]")):
+        chrome.get(f"{store}{page}?key={key}")
+        assert submissions_of_a_double_click(chrome, chrome.find_element("css selector", button)) == 1

@@ -12,7 +12,7 @@ from django.core.cache.utils import make_template_fragment_key
 from django.test import Client
 from django.utils import timezone
 
-from tests.example.markup import Balance, text_of
+from tests.example.markup import Balance, text_of, token_of
 
 
 def test_a_page_is_rendered_once_and_its_views_count(browser):
@@ -45,7 +45,7 @@ def test_recently_read_keeps_eight(browser):
     from reader.models import Read
 
     browser.get("/module/colorsys/")
-    token = browser.session["visitor"]
+    token = token_of(browser)
     minutes = [timezone.now() - timedelta(minutes=number + 1) for number in range(9)]
     Read.objects.bulk_create(
         [Read(visitor=token, module=f"module{number}", read_at=at) for number, at in enumerate(minutes)]
@@ -117,7 +117,7 @@ def test_keys_that_are_secret_are_not_listed(browser, family):
     browser.get("/module/colorsys/")
     browser.get("/?q=x")
     page = text_of(browser.get(f"/cache/?keys={family}"))
-    assert browser.cookies[settings.SESSION_COOKIE_NAME].value not in page
+    assert token_of(browser) not in page
     assert "127.0.0.1" not in page.replace(settings.CACHES["default"]["LOCATION"], "")
     assert 'id="listed"' not in page
 
@@ -210,9 +210,19 @@ def test_a_search_for_a_dotted_name_finds_that_module_first(browser, name):
     assert found[:1] == [name]
 
 
-@pytest.mark.parametrize("text", ["json.loads", "json.decodr", "jsno.decoder"])
-def test_a_search_for_another_dotted_name_suggests_its_package(browser, text):
-    assert 'Did you mean <a href="/module/json/">' in text_of(browser.get("/", {"q": text}))
+@pytest.mark.parametrize(
+    ("text", "name"),
+    [
+        ("emal", "email"),  # it occurs in "tracemalloc"
+        ("os.pth", "os.path"),
+        ("json.loads", "json"),
+        ("json.decodr", "json.decoder"),
+        ("jsno.decoder", "json.decoder"),
+        ("xml.etre.elementtree", "xml.etree.ElementTree"),
+    ],
+)
+def test_a_search_for_a_misspelled_name_suggests_the_right_one(browser, text, name):
+    assert f'Did you mean <a href="/module/{name}/">' in text_of(browser.get("/", {"q": text}))
 
 
 def test_a_module_that_is_another_name_for_one_has_a_page(browser):

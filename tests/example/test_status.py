@@ -13,7 +13,7 @@ from django.test import Client
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.client.errors import no_connection
 from tests.example.conftest import PROJECT
-from tests.example.markup import Balance
+from tests.example.markup import Balance, token_of
 from tests.management.fakes import LOCATION, FakeCluster, alone, answers_of, status
 
 SCRIPT = PROJECT / "demo" / "static" / "status.js"
@@ -212,10 +212,10 @@ def test_without_the_demo_there_is_no_switch(nodes):
     assert "<button" not in Client().get("/status/").content.decode()
 
 
-def test_cache_outage_ends_no_session(site, monkeypatch):
+def test_cache_outage_forgets_no_visitor(site, monkeypatch):
     browser = Client(raise_request_exception=False)
     browser.get("/module/colorsys/")
-    kept = browser.cookies[site.SESSION_COOKIE_NAME].value
+    kept = token_of(browser)
 
     def fail(*arguments, **options):
         raise ConnectionError("no leader here")
@@ -223,19 +223,19 @@ def test_cache_outage_ends_no_session(site, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(KeyspaceCache, "get", fail)
         assert browser.get("/").status_code == 500
-    assert browser.cookies[site.SESSION_COOKIE_NAME].value == kept
+    assert token_of(browser) == kept
     assert 'id="recent"' in browser.get("/").content.decode()
 
 
-def test_a_session_outlasts_the_cache(browser):
+def test_a_visitor_outlasts_the_cache(browser):
     browser.get("/module/colorsys/")
     cache.clear()
     assert 'id="recent"' in browser.get("/").content.decode()
 
 
-def test_lost_session_starts_afresh(browser):
+def test_a_forged_cookie_starts_afresh(browser):
     browser.get("/module/colorsys/")
-    browser.session.delete()
+    browser.cookies["visitor"] = token_of(browser)  # without its signature
     response = browser.get("/")
     assert response.status_code == 200
     assert 'id="recent"' not in response.content.decode()

@@ -6,6 +6,7 @@
 
   const PACE_MS = 1500;
   const TIMEOUT_MS = 20000;
+  const BUSY_MS_MIN = 1000;
   const DOING = { kill: "Kill", start: "Start" };
   const page = document.getElementById("standing");
   const byId = (id) => document.getElementById(id);
@@ -37,7 +38,7 @@
     for (const name of element.querySelectorAll("[data-name]")) say(name, node.name);
     for (const cell of element.querySelectorAll("[data-cell]")) say(cell, node.cells[cell.dataset.cell]);
     const button = element.querySelector("button");
-    if (button && !button.hasAttribute("aria-busy")) {
+    if (button) {
       button.value = node.do;
       say(button.querySelector("[data-do]"), DOING[node.do]);
     }
@@ -81,6 +82,8 @@
     const button = form.querySelector("button");
     if (button.hasAttribute("aria-busy")) return;
     button.setAttribute("aria-busy", "true");
+    // Kill turns into Start at once, so a second Enter would undo the first.
+    const pause = new Promise((resolve) => { setTimeout(resolve, BUSY_MS_MIN); });
     const fields = new FormData(form);
     fields.set("do", button.value);
     let failure = "";
@@ -90,13 +93,15 @@
     } catch {
       failure = "The site does not answer.";
     }
-    button.removeAttribute("aria-busy");
     byId("failure").hidden = failure === "";
     say(byId("failure"), failure);
     await look();
+    await pause;
+    button.removeAttribute("aria-busy");
   };
 
   for (const form of page.querySelectorAll("form")) form.addEventListener("submit", send);
+  page.addEventListener("keydown", (event) => { if (event.repeat && event.key === "Enter") event.preventDefault(); });
   document.addEventListener("visibilitychange", () => { if (!document.hidden) look(); });
   timer = setTimeout(look, PACE_MS);
 })();
