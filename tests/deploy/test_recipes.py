@@ -18,6 +18,7 @@ from tests.support.doc_pages import blocks, read
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform == "win32", reason="the recipes are for Linux")]
 PAGE = read("docs/deploy/one-host.md")
+GUIDE = read("docs/start/guide.md")
 BACKUPS = read("docs/operate/backups.md")
 SETTINGS = """
 import os
@@ -39,7 +40,7 @@ class Host:
         (root / "conf.py").write_text(SETTINGS)
         (root / "manage.py").write_text("from django.core import management; management.execute_from_command_line()")
         (root / "env").write_text("DJANGO_SETTINGS_MODULE=conf\n")
-        (script,) = (block.text for block in blocks(PAGE) if block.text.startswith("#!/bin/sh"))
+        (script,) = (block.text for block in blocks(GUIDE) if block.text.startswith("#!/bin/sh"))
         (root / "shop-manage").write_text(self._localize(script))
 
     def _localize(self, text: str) -> str:

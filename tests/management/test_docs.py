@@ -164,6 +164,14 @@ def test_the_configurations_of_a_host(secret: dict[str, str], tmp_path: Path) ->
     assert (config.join, config.peers) == (("10.0.0.1:7080", "10.0.0.2:7080"), ())
 
 
+def test_the_configuration_of_a_single_node(secret: dict[str, str], tmp_path: Path) -> None:
+    (settings,) = (block.text for block in blocks(read("docs/deploy/node.md")) if block.language == "toml")
+    file = tmp_path / "node.toml"
+    file.write_text(settings)
+    config = node_of(["--config", str(file)], secret)
+    assert f"CACHE_LOCATION=keyspace://{config.address}\n" in read("docs/deploy/node.md")
+
+
 def test_the_flag_for_etcds_quota(secret: dict[str, str]) -> None:
     words = ["--id=n1", "--data=n1", "--log=etcd://127.0.0.1:1/shop", "--etcd-quota-bytes"]
     assert node_of([*words, "4G"], secret).etcd.quota_bytes == 4 << 30

@@ -18,6 +18,7 @@ from tests.support.doc_pages import blocks, read
 
 PAGE = read("docs/start/guide.md")
 SECTIONS = dict(section.split("\n", 1) for section in PAGE.split("\n## ")[1:])
+(NODE_UNIT,) = (block.text for block in blocks(read("docs/deploy/node.md")) if "[Service]" in block.text)
 FILE_NAME = re.compile(r"(?:#!.*\n)?\{?# (\S+/\S+)( \(replace the file\))?")
 NEEDS_ROOT_OR_NETWORK = ("python -m pip ", "useradd ", "chown ")
 RUNS_UNTIL_STOPPED = ("python manage.py runserver", "celery ")
@@ -32,6 +33,11 @@ def unused_ports() -> Iterator[int]:
             except OSError:
                 continue
         yield port
+
+
+def assignments(text: str) -> dict[str, str]:
+    """Return the ``NAME=value`` lines of a unit or an environment file."""
+    return dict(re.findall(r"^(\w+)=(.*)", text, re.MULTILINE))
 
 
 class Reader:
@@ -102,16 +108,25 @@ class Reader:
         return done.stdout + done.stderr
 
     def start_unit(self, unit: str) -> None:
-        text = (self.root / f"etc/systemd/system/{unit}.service").read_text().replace("\\\n", "")
-        entries = dict(re.findall(r"^(\w+)=(.*)", text, re.MULTILINE))
-        variables = dict(re.findall(r"^(\w+)=(.*)", Path(entries["EnvironmentFile"]).read_text(), re.MULTILINE))
-        if unit != "keyspace":
-            assert entries["WorkingDirectory"] == str(self.project)
-            self.start(unit, entries["ExecStart"], **variables)
+        if unit == "keyspace":
+            self.start_nodes()
             return
+        entries = assignments((self.root / f"etc/systemd/system/{unit}.service").read_text())
+        assert entries["WorkingDirectory"] == str(self.project)
+        self.start(unit, entries["ExecStart"], **assignments(Path(entries["EnvironmentFile"]).read_text()))
+
+    def start_nodes(self) -> None:
+        """Start the unit that the guide links to once for each host, with that host's copy of the settings."""
+        entries = assignments(self.localize(NODE_UNIT))
+        variables = assignments(Path(entries["EnvironmentFile"]).read_text())
+        command, first_file = entries["ExecStart"].rsplit(maxsplit=1)
         for number, port in enumerate(self.node_ports, 1):
-            command = re.sub(r"--id n1 --listen \S+", f"--id n{number} --listen 127.0.0.1:{port}", entries["ExecStart"])
-            self.start(f"n{number}", re.sub(r"--data \S+", rf"\g<0>-{number}", command), **variables)
+            settings = Path(first_file).read_text().replace('id = "n1"', f'id = "n{number}"')
+            settings = re.sub(r'listen = ".+"', f'listen = "127.0.0.1:{port}"', settings)
+            settings = re.sub(r'data = "[^"]+', rf"\g<0>-{number}", settings)
+            file = self.root / f"n{number}.toml"
+            file.write_text(settings)
+            self.start(f"n{number}", f"{command} {file}", **variables)
 
     def start(self, name: str, command: str, **variables: str) -> None:
         assert name not in self.processes
