@@ -33,7 +33,6 @@ KILLS = 20
 MEASURES: tuple[Measure, ...] = (
     Measure("set", "single sets", "operations"),
     Measure("get", "gets that see every write", "operations"),
-    Measure("get_lease", "gets that trust in clocks", "operations"),
     Measure("get_session", "gets that see the client's own writes", "operations"),
     Measure("get_dirty", "gets of whatever a member has", "operations"),
     Measure("sets_4", "sets of four processes", "throughput", unit="ops/s"),
@@ -45,9 +44,6 @@ MEASURES: tuple[Measure, ...] = (
     Measure("gap", "the longest time without an acknowledged write after the leader was killed", "failover", unit="ms"),
 )
 MEASURES_BY_NAME = {measure.name: measure for measure in MEASURES}
-
-WITHOUT = {"get_lease": "keyspace"}
-"""Leases are switched off where nobody asked for them: who has them takes part in that measure alone."""
 
 
 def work_of(name: str, plan: Plan, subjects: dict[str, Subject]) -> Any:
@@ -99,7 +95,7 @@ def run(workspace: Workspace, options: argparse.Namespace, subjects: dict[str, S
     for name in options.measures:
         measure = MEASURES_BY_NAME[name]
         report.progress(f"{name}: {measure.title}")
-        turns = [Turn(subject, subject, None) for subject in subjects if subject != WITHOUT.get(name, "keyspace-lease")]
+        turns = [Turn(subject, subject, None) for subject in subjects]
         count = max(options.plan.rounds, KILLS) if name == "gap" and not options.quick else options.plan.rounds
         rows = rounds.run(work_of(name, options.plan, subjects), turns, count, report.progress)
         report.add_measure(found, measure, rows, {})

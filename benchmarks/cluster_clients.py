@@ -63,9 +63,6 @@ class KeyspaceClient:
     def get(self, key: bytes) -> bytes | None:
         return _payload(self._execute("get", 0, key))
 
-    def get_lease(self, key: bytes) -> bytes | None:
-        return self._at("lease", key)
-
     def get_session(self, key: bytes) -> bytes | None:
         return self._at("session", key)
 

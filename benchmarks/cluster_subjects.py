@@ -75,12 +75,6 @@ class Keyspace:
         self._stack.close()
 
 
-class KeyspaceLease(Keyspace):
-    """The same with leases."""
-
-    flags: ClassVar[dict[str, Any]] = {"lease_drift_max": 0.1}
-
-
 class Redis:
     """A primary and two replicas, each with an appended file that is synced at each write. Nobody takes over by itself."""
 
@@ -234,7 +228,6 @@ class KeyspaceOnEtcd(Keyspace):
 
 SUBJECTS: dict[str, tuple[str, Callable[[Workspace], Any]]] = {
     "keyspace": ("django-keyspace, three nodes", Keyspace),
-    "keyspace-lease": ("django-keyspace, three nodes with --lease-drift-max=0.1, for reads by lease", KeyspaceLease),
     "keyspace-etcd": ("django-keyspace, three nodes whose log is in three members of etcd", KeyspaceOnEtcd),
     "etcd": ("etcd, three members, over gRPC", Etcd),
     "redis": ("Redis with two replicas, appendfsync always, WAIT 1", Redis),

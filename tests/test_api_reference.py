@@ -296,7 +296,7 @@ def test_twins_are_shown_together() -> None:
 
 
 def flags_of(parser: argparse.ArgumentParser) -> set[str]:
-    found = set(parser._option_string_actions)
+    found = {flag for flag, action in parser._option_string_actions.items() if action.help != argparse.SUPPRESS}
     for action in parser._actions:
         if isinstance(action, argparse._SubParsersAction):
             found = found.union(*map(flags_of, action.choices.values()))

@@ -1,9 +1,8 @@
 """Consistency levels of reads, and what a session has seen.
 
-A ``safe`` read sees every write that was answered before it began. A ``lease`` read does so as long as clocks run at
-about the same speed. A ``session`` read sees at least what this session has written and read. A ``dirty`` read sees
-what the node that answers happens to have. An embedded store and a single node have only one state, so all their reads
-are safe.
+A ``safe`` read sees every write that was answered before it began. A ``session`` read sees at least what this session
+has written and read. A ``dirty`` read sees what the node that answers happens to have. An embedded store and a single
+node have only one state, so all their reads are safe.
 """
 
 from __future__ import annotations

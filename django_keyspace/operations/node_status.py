@@ -1,11 +1,8 @@
-"""The type of the reply to ``node_status``, which a node builds and the commands and the admin page read.
-
-A field that an earlier release lacks is ``NotRequired``. Read it with ``get()``, since a cluster may mix releases.
-"""
+"""The type of the reply to ``node_status``, which a node builds and the commands and the admin page read."""
 
 from __future__ import annotations
 
-from typing import NotRequired, Required, TypedDict
+from typing import Required, TypedDict
 
 
 class MemberStatus(TypedDict):
@@ -26,8 +23,8 @@ class MemberStatus(TypedDict):
     """How many entries it lacks."""
     flow: str | None
     heard_ms_ago: int | None
-    snapshot_bytes_sent: NotRequired[int]
-    second_place: NotRequired[str | None]
+    snapshot_bytes_sent: int
+    second_place: str | None
     """The address of a second process that claims to be this member."""
 
 
@@ -59,10 +56,8 @@ class ClusterStatus(TypedDict, total=False):
     election_timeout_ms: int
     promote_lag_max: int
     members: list[MemberStatus]
-
-    # Members of earlier releases lack these, too.
-    is_caught_up: NotRequired[bool]
-    oldest_release: NotRequired[str]
+    is_caught_up: bool
+    oldest_release: str
     """The oldest release that can read the log, as far as this node has it."""
 
     # Only a node whose log is in etcd has these.
@@ -73,7 +68,7 @@ class ClusterStatus(TypedDict, total=False):
 
 
 class StoreSummary(TypedDict, total=False):
-    """The statistics of a node's store. Earlier releases lack some of those after ``readers``."""
+    """The statistics of a node's store."""
 
     records: int
     used_bytes: int
@@ -114,6 +109,6 @@ class NodeStatus(ClusterStatus):
     disk_free_bytes: int
     store: StoreSummary | None
     """None while a snapshot replaces the store."""
-    warnings: NotRequired[list[str]]
-    shared_settings: NotRequired[dict[str, str]]
-    shared_flags: NotRequired[dict[str, str]]
+    warnings: list[str]
+    shared_settings: dict[str, str]
+    shared_flags: dict[str, str]

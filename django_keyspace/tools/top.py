@@ -148,13 +148,6 @@ def measure_top(target: Target, window_ms: int) -> Top:
     """
     if target.nodes is not None:
         reports, problems = ask_reports(target.nodes, "keys", window_ms)
-        # A node's report is a list: first {"contents": a row for each prefix}, then a row for each of the most
-        # used keys.
-        problems += [
-            f"{name} runs an older release, which counts no misses."
-            for name, (heading, *rows) in reports.items()
-            if any("misses" not in row for row in (*heading["contents"], *rows))
-        ]
         top = _merge_reports(target.engine.execute("status"), list(reports.values()), window_ms, problems)
         top.member = leader_of(target)
         return top
@@ -207,20 +200,14 @@ def _merge_reports(
     Arguments:
         reports: each begins with ``{"contents": a row for each prefix}``, followed by a row for each of the most used
             keys.
-        problems: sentences about the nodes that did not report in full.
+        problems: sentences about the nodes that did not report.
     """
 
     def rates(rows: list[dict[str, Any]]) -> dict[str, float | None]:
-        """Return the reads, writes and misses per second of one key or prefix; None for what was not counted."""
-        per_second: dict[str, float | None] = {}
-        for name in COUNTED:
-            is_counted = window_ms and all(name in row for row in rows)  # nodes of 0.4.0 and earlier count no misses
-            if is_counted:
-                total = sum(row[name] for row in rows)
-                per_second[f"{name}_per_s"] = total * 1000 / window_ms
-            else:
-                per_second[f"{name}_per_s"] = None
-        return per_second
+        """Return the reads, writes and misses per second of one key or prefix; None if nothing was counted."""
+        if not window_ms:
+            return {f"{name}_per_s": None for name in COUNTED}
+        return {f"{name}_per_s": sum(row[name] for row in rows) * 1000 / window_ms for name in COUNTED}
 
     rows_by_prefix: dict[tuple[int, bytes], list[dict[str, Any]]] = {}
     rows_by_key: dict[tuple[int, bytes], list[dict[str, Any]]] = {}

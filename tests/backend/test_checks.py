@@ -232,7 +232,7 @@ def test_one_folder_with_different_options(settings: Any, tmp_path: Path) -> Non
 @pytest.mark.parametrize(
     ("consistency", "place", "ids"),
     [("session", "here", []), ("dirty", "auto", []), ("session", "missing", ["keyspace.W007"]),
-     ("safe", "here", ["keyspace.I001"]), ("lease", "missing", ["keyspace.I001", "keyspace.W007"])],
+     ("safe", "here", ["keyspace.I001"]), ("safe", "missing", ["keyspace.I001", "keyspace.W007"])],
 )  # fmt: skip
 def test_replicas(settings: Any, tmp_path: Path, consistency: str, place: str, ids: list[str]) -> None:
     (tmp_path / "here").mkdir()

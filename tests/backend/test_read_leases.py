@@ -134,7 +134,7 @@ def test_a_read_sees_a_write_through_the_redis_port(node: Any) -> None:
         assert cache.get("k") is None
 
 
-@pytest.mark.parametrize("options", [{}, {"consistency": "request"}, {"on_error": "miss"}], ids=str)
+@pytest.mark.parametrize("options", [{}, {"on_error": "miss"}], ids=str)
 @pytest.mark.parametrize(
     "value", [1, {"a": [1]}, os.urandom(50_000), "text " * 100_000], ids=lambda v: type(v).__name__
 )
@@ -393,12 +393,6 @@ def key_is_copied(cache: KeyspaceCache, key: str) -> bool:
     return cache._alias_state.engine._copies.get(cache.make_key(key).encode()) is not None
 
 
-def test_a_folder_accepts_the_name_request(store_folder: Path) -> None:
-    options = {"consistency": "request", "request_check": "lease", "max_staleness_ms": 50}
-    cache = KeyspaceCache(str(store_folder), {"OPTIONS": options})
-    assert cache.get_or_set("k", 1, tags="t", lock=True) == cache.get("k") == 1
-
-
 def sell_tickets(location: str, level: str, lock: str, stock: str) -> int:
     """Sell tickets: check the stock, acquire the lock, and check again."""
     cache, sold = KeyspaceCache(location, {"OPTIONS": {"timeout_ms": 60_000, "consistency": level}}), 0
@@ -424,9 +418,9 @@ def lock_by_add(cache: KeyspaceCache) -> Iterator[None]:
 def test_a_lock_protects_a_stock_at_every_level_that_is_documented_for_locks() -> None:
     rows = table_rows(read("docs/deploy/consistency.md"), "Level")
     levels = [codes(cells[0])[0] for cells in rows if cells[3] != "no"]
-    assert levels == ["safe", "lease", "session"]
+    assert levels == ["safe", "session"]
     with (
-        running_cluster(lease_drift_max=0.1) as cluster,
+        running_cluster() as cluster,
         multiprocessing.get_context("spawn").Pool(2, django.setup) as pool,
     ):
         cache = KeyspaceCache(cluster.location, {"OPTIONS": {"timeout_ms": 60_000}})

@@ -105,7 +105,7 @@ def test_acknowledged_writes_are_readable_at_once(alone: RunningNode, site: Site
 
 
 def test_every_level_is_served_locally_and_is_current(alone: RunningNode, site: Site) -> None:
-    for level in ("safe", "lease", "session", "dirty"):
+    for level in ("safe", "session", "dirty"):
         cache = site(alone, consistency=level, max_staleness_ms=0)
         await_beside(cache)
 

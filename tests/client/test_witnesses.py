@@ -35,7 +35,7 @@ def names(chosen: Any) -> str:
 def test_just_enough_voters_are_asked_and_only_for_safe_reads_of_keys() -> None:
     assert [names(choose(witnesses_of("abcde"[:size]))) for size in range(1, 6)] == ["", "b", "b", "bc", "bc"]
     assert not choose(witnesses_of("abc", extras=()))
-    assert not choose(witnesses_of("abc"), level="lease")
+    assert not choose(witnesses_of("abc"), level="session")
     assert not choose(witnesses_of("abc"), read=("status",))
 
 

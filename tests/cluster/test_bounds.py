@@ -223,6 +223,8 @@ def test_members_get_past_unions_that_an_earlier_release_logged(
 ) -> None:
     """One member of 0.3.0 has the memory for the entry. Two run out of it, and are upgraded under the same limit."""
     monkeypatch.setattr(node_process, "PACKAGE_ROOT", release_source("73b7dc9", tmp_path))
+    # This process has to be the old nodes' client, to get the entry into their log.
+    monkeypatch.setattr("django_keyspace.protocol.releases.OLDEST_RELEASE", "0.1.0")
     with running_cluster(3, **FLAGS) as cluster:
         hand_over(cluster, "n1")
         for call in samples.fill("set", 200, 30_000):

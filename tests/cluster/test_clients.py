@@ -192,7 +192,7 @@ def test_a_session_reads_its_own_writes_from_any_node(engine: RemoteEngine) -> N
 @pytest.mark.exhaustive
 def test_aliases_with_each_consistency_level(cluster: RunningCluster) -> None:
     location = f"keyspace://{','.join(cluster.addresses.values())}/0"
-    for consistency in ("safe", "lease", "session"):
+    for consistency in ("safe", "session"):
         cache = KeyspaceCache(location, {"OPTIONS": {"secret": SECRET, "consistency": consistency}})
         for number in range(10):
             cache.set("level", number)

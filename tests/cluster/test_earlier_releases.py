@@ -1,30 +1,35 @@
-"""A cluster founded by an earlier release is upgraded node by node, under sites of both releases."""
+"""Nodes of the last release are upgraded one by one, under sites of both releases. Older peers are refused."""
 
 from __future__ import annotations
 
+import json
 import subprocess
 import sys
-from contextlib import ExitStack
-from functools import partial
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from itertools import count
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from django_keyspace.backend import KeyspaceCache
+from django_keyspace.exceptions import ProtocolError
 from django_keyspace.node import process as node_process
-from django_keyspace.testing import running_cluster
+from django_keyspace.testing import running_cluster, running_node
 from django_keyspace.testing.cluster import await_found
 from tests.cluster.upgrading import await_caught_up, digests, hand_over, restart, writing
-from tests.support.copies import is_from_memory, make_popular
 from tests.support.earlier_releases import release_source
 
 from .conftest import SECRET
+from .helpers import await_log, await_true
 from .releases import OURS
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.node, pytest.mark.slow, pytest.mark.timeout(300)]
 
-LAST_RELEASE = "805460b"
+LAST_RELEASE = "1b36d98"
+REFUSED_RELEASE = "805460b"
+REFUSAL = "runs django-keyspace 0.18.0, but the other side works only with 0.19.0 or later. Upgrade all sites and nodes"
 SITE = """
 import sys, django
 from django.conf import settings
@@ -83,39 +88,44 @@ def test_a_rolling_upgrade(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> N
         assert await_found(lambda: len(digests(cluster)) == 1 or None), "both releases apply the log alike"
 
 
-def test_a_member_that_cannot_read_the_base_version_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(node_process, "PACKAGE_ROOT", release_source("ebdcdf1", tmp_path))
+def test_an_older_member_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("KEYSPACE_SECRET", SECRET)
     with running_cluster(3, secret=SECRET) as cluster:
-        cache = KeyspaceCache(cluster.location, {"OPTIONS": {"timeout_ms": 60_000, "leader_timeout_ms": 60_000}})
-        cache.set("k", "stored", None)
-        for node in cluster.nodes.values():
-            node.stop()
-        for name in ("n1", "n2"):
-            cluster.nodes[name].root = OURS
-        for node in cluster.nodes.values():
-            node.start()
-        assert await_found(lambda: "Upgrade all nodes to 0.18.0 first" in cluster.nodes["n1"].errors() or None)
-        assert cache.get("k") == "stored"
+        old = cluster.followers()[0]
+        leader = cluster.leader().node_id
+        old.stop()
+        old.root = release_source(REFUSED_RELEASE, tmp_path)
+        old.start()
+        for name in (leader, old.node_id):
+            await_log(cluster, name, f"Node {old.node_id} {REFUSAL}")
+        members = cluster.ask(leader, "node_status")["members"]
+        assert [member["name"] for member in members if not member["is_connected"]] == [old.node_id]
 
 
-def test_a_new_cluster_of_the_last_release_takes_collections_without_one_member(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_member_with_lease_drift_max_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(node_process, "PACKAGE_ROOT", release_source(LAST_RELEASE, tmp_path))
-    monkeypatch.setenv("KEYSPACE_SECRET", SECRET)
-    with running_cluster(3, secret=SECRET) as cluster:
-        cache = KeyspaceCache(cluster.location, {"OPTIONS": {"timeout_ms": 60_000, "leader_timeout_ms": 60_000}})
-        cache.set("k", "stored", None)
-        for node in cluster.nodes.values():
-            node.stop()
-        for name in ("n1", "n2"):
-            cluster.nodes[name].root = OURS
-            cluster.nodes[name].start()
-        assert cache.rpush("list", "first") == 1
-        cluster.nodes["n3"].start()
-        await_caught_up(cluster, "n3")
-        assert await_found(lambda: len(digests(cluster)) == 1 or None)
+    (tmp_path / "node.toml").write_text("lease_drift_max = 0.1")
+    with running_cluster(3, secret=SECRET, config=tmp_path / "node.toml") as cluster:
+        node = cluster.followers()[0]
+        node.stop()
+        (tmp_path / "node.toml").write_text("")
+        node.root = OURS
+        node.start()
+        await_log(cluster, node.node_id, "runs with --lease-drift-max, which was removed after 0.19.0. Restart all")
+
+
+def test_an_older_site_and_an_older_node_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    older = release_source(REFUSED_RELEASE, tmp_path)
+    with running_node() as node:
+        command = [sys.executable, "-P", "-c", SITE, node.location]
+        environment = node_process.node_environment(older)
+        done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+        assert f"The client {REFUSAL}" in done.stderr
+        node.stop()
+        node.root = older
+        node.start()
+        with pytest.raises(ProtocolError, match=REFUSAL):
+            KeyspaceCache(node.location, {}).get("k")
 
 
 def test_members_of_this_release_and_the_last_elect_each_other(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -135,41 +145,80 @@ def test_members_of_this_release_and_the_last_elect_each_other(tmp_path: Path, m
                 await_caught_up(cluster, leader)
 
 
-WORKER = """
-import sys
-from django.conf import settings
-settings.configure(SECRET_KEY="x" * 50)
-from django.core.signals import request_started
-from django_keyspace.backend import KeyspaceCache
+class Workers:
+    """Processes of ``reading_worker.py``: a safe one of each release, and one that still sends the level ``lease``."""
 
-cache = KeyspaceCache(sys.argv[1], {"OPTIONS": {"timeout_ms": 60_000, "consistency": "request"}})
-for line in sys.stdin:
-    request_started.send(None)
-    print(cache.get(line.strip()), cache.set(line.strip(), "from the worker"), flush=True)
-"""
+    def __init__(self, processes: list[subprocess.Popen[str]]) -> None:
+        self._processes = processes
+
+    def statistics(self) -> list[dict[str, Any]]:
+        for process in self._processes:
+            print(file=process.stdin, flush=True)
+        return [json.loads(process.stdout.readline()) for process in self._processes]
+
+    def await_traffic(self) -> None:
+        """Wait until each worker has written twice more, and the safe ones have read from memory."""
+        before = self.statistics()
+
+        def has_passed() -> bool:
+            pairs = list(zip(before, self.statistics(), strict=True))
+            have_written = all(now["writes"] >= then["writes"] + 2 for then, now in pairs)
+            return have_written and all(now["from_memory"] > then["from_memory"] + 100 for then, now in pairs[:2])
+
+        await_true(has_passed, "the workers do not write, or do not read from memory")
+
+    def finish(self, location: str) -> None:
+        """End the workers, and check that no call has failed, no read was stale, and no write was lost."""
+        results = [json.loads(process.communicate("", timeout=90)[0]) for process in self._processes]
+        print(results)
+        assert [result["errors"] for result in results] == [[], [], []]
+        cache = KeyspaceCache(location, {"OPTIONS": {"timeout_ms": 60_000}})
+        assert [cache.get(f"count:{number}") for number in range(3)] == [result["writes"] for result in results]
 
 
-def test_leases_begin_once_the_last_member_without_them_is_upgraded(
+@contextmanager
+def working(location: str, earlier: Path, folder: Path) -> Iterator[Workers]:
+    board = folder / "board"
+    board.write_bytes(bytes(3 * 8))
+    program = Path(__file__).with_name("reading_worker.py")
+    processes = []
+    with ExitStack() as stack:
+        for number, (root, level) in enumerate([(OURS, "safe"), (earlier, "safe"), (earlier, "lease")]):
+            command = [sys.executable, "-P", program, location, level, board, str(number)]
+            environment = node_process.node_environment(root)
+            pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+            processes.append(stack.enter_context(subprocess.Popen(command, env=environment, **pipes)))
+            stack.callback(processes[-1].kill)
+        yield Workers(processes)
+
+
+def test_reads_stay_safe_and_come_from_memory_while_a_cluster_is_upgraded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     earlier = release_source(LAST_RELEASE, tmp_path)
     monkeypatch.setattr(node_process, "PACKAGE_ROOT", earlier)
     monkeypatch.setenv("KEYSPACE_SECRET", SECRET)
-    keys = map(str, count())
-    with running_cluster(3, secret=SECRET) as cluster, ExitStack() as stack:
-        cache = KeyspaceCache(cluster.location, {"OPTIONS": {"timeout_ms": 60_000}})
-        command = [sys.executable, "-P", "-c", WORKER, cluster.location]
-        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
-        worker = stack.enter_context(subprocess.Popen(command, env=node_process.node_environment(earlier), **pipes))
-        for upgraded, leader in (("n1", "n2"), ("n2", "n1"), ("n3", "n1")):
+    with running_cluster(3, secret=SECRET) as cluster, working(cluster.location, earlier, tmp_path) as workers:
+        workers.await_traffic()
+        for upgraded in ("n1", "n2", "n3"):
             restart(cluster, upgraded, OURS)
-            hand_over(cluster, leader)
-            cache.set(key := next(keys), "popular")
-            read = partial(cache.get, key)
-            if upgraded == "n3":
-                make_popular(cache, read)
-            else:
-                assert not any(is_from_memory(cache, read) for _ in range(100))
-            print(key, file=worker.stdin, flush=True)
-            assert worker.stdout.readline() == "popular True\n"
-            assert read() == "from the worker"
+            for leader in (upgraded, "n3"):  # n3 is of the last release until the end
+                hand_over(cluster, leader)
+                workers.await_traffic()
+        workers.finish(cluster.location)
+        assert await_found(lambda: len(digests(cluster)) == 1 or None)
+
+
+def test_reads_stay_safe_and_come_from_memory_while_a_single_node_is_upgraded(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    earlier = release_source(LAST_RELEASE, tmp_path)
+    monkeypatch.setattr(node_process, "PACKAGE_ROOT", earlier)
+    with running_node() as node, working(node.location, earlier, tmp_path) as workers:
+        workers.await_traffic()
+        for root in (OURS, earlier, OURS):
+            assert node.stop() == 0
+            node.root = root
+            node.start()
+            workers.await_traffic()
+        workers.finish(node.location)

@@ -203,6 +203,8 @@ def test_a_member_gets_past_a_large_reply_that_an_earlier_release_logged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(node_process, "PACKAGE_ROOT", release_source("e123679", tmp_path))
+    # This process has to be the old nodes' client, to get the entry into their log.
+    monkeypatch.setattr("django_keyspace.protocol.releases.OLDEST_RELEASE", "0.1.0")
     with running_cluster(3, value_bytes_max=2 * MIB, election_timeout_ms=3_000) as cluster:
         hand_over(cluster, "n1")
         requests = Requests(cluster, 1)

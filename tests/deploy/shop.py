@@ -39,7 +39,7 @@ def _set_up() -> None:
         ALLOWED_HOSTS=["*"],
         ROOT_URLCONF=__name__,
         MIDDLEWARE=["django.contrib.sessions.middleware.SessionMiddleware"],
-        CACHES={"default": _alias(0, consistency="request"), "sessions": _alias(1)},
+        CACHES={"default": _alias(0), "sessions": _alias(1)},
         SESSION_ENGINE="django_keyspace.sessions",
         SESSION_CACHE_ALIAS="sessions",
         DEBUG_PROPAGATE_EXCEPTIONS=True,

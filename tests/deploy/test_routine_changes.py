@@ -136,7 +136,7 @@ class Deployment:
         alias = {
             "BACKEND": "django_keyspace.backend.KeyspaceCache",
             "LOCATION": f"keyspaces://{self.addresses['n1']}/0",
-            "OPTIONS": {"consistency": "request", "tls": {"ca": str(self.root / "ca.pem")}, "timeout_ms": 30_000},
+            "OPTIONS": {"tls": {"ca": str(self.root / "ca.pem")}, "timeout_ms": 30_000},
         }
         settings = {
             "SECRET_KEY": "k" * 50,

@@ -16,7 +16,7 @@ A file is comments (``# ...``), commands (``> ...``) and behind each command, in
 ``wire``                           show what is under way
 ``propose n1 TEXT``                as it says, and so on:
 ``change n1 add n4``
-``read n1 [lease]``
+``read n1``
 ``transfer n1 [n2]``
 ``cut n1->n2``, ``cut n1 n2``      cut one direction, or both
 ``partition n1 n2 | n3``           cut all links between groups
@@ -318,8 +318,8 @@ class Story:
     def do_change(self, name: str, kind: str, target: str) -> list[str]:
         return [show_entry(self.cluster[name].propose_change(Change(kind, target)))]
 
-    def do_read(self, name: str, lease: str = "") -> list[str]:
-        return [f"read {self.cluster.read(name, lease=lease == 'lease')}"]
+    def do_read(self, name: str) -> list[str]:
+        return [f"read {self.cluster.read(name)}"]
 
     def do_transfer(self, name: str, target: str | None = None) -> list[str]:
         return [f"to {self.cluster[name].transfer(target)}"]

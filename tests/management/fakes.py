@@ -33,6 +33,8 @@ def member(name: str, role: str = "voter", **facts: Any) -> dict[str, Any]:
         "lag": 0,
         "flow": "replicate",
         "heard_ms_ago": 10,
+        "snapshot_bytes_sent": 0,
+        "second_place": None,
     }
     return found | facts
 
@@ -55,6 +57,9 @@ def status(name: str, role: str = "follower", **facts: Any) -> dict[str, Any]:
         "disk_free_bytes": 10 * 2**30,
         "store": {"records": 5, "used_bytes": 4096, "max_bytes": 2**30, "file_bytes": 8192, "readers": 1},
         "no_leader": None,
+        "warnings": [],
+        "shared_settings": {},
+        "shared_flags": {},
         "member_id": f"{name}.0000000{name[1:]}",
         "term": 3,
         "vote": "n1",
@@ -83,6 +88,7 @@ def alone(name: str = "n1") -> dict[str, Any]:
     """The status of a standalone node."""
     cluster_facts = status(name).keys() - {"node", "role", "cluster", "address", "release", "protocol", "entry_version"}
     kept = {"process", "uptime_ms", "is_draining", "connections", "requests", "disk_free_bytes", "store", "no_leader"}
+    kept |= {"warnings", "shared_settings", "shared_flags"}
     found = {key: value for key, value in status(name).items() if key not in cluster_facts - kept}
     return found | {"role": "alone", "cluster": None}
 

@@ -6,7 +6,6 @@ import io
 import json
 import os
 import shlex
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -17,7 +16,6 @@ from django_keyspace.exceptions import ChangeRefused, DeadlineExceeded
 from django_keyspace.management.commands import keyspace_members
 from django_keyspace.tools.cluster import node_client
 from tests.management.fakes import LOCATION, FakeCluster, address_of, alone, member, status
-from tests.support.certificates import Certificates
 
 
 @pytest.fixture
@@ -352,10 +350,3 @@ def test_the_join_command_has_the_leaders_flags(cluster: FakeCluster) -> None:
     cluster.statuses["n1"]["shared_flags"] = {"--scripts": "/srv/my shop.lua"}
     _, printed, _ = run("add", "n4", "--wait", "0")
     assert "--scripts '/srv/my shop.lua'" in printed and "does not report" not in printed
-
-
-def test_the_join_command_has_what_is_known_of_an_older_leader(cluster: FakeCluster, tmp_path: Path) -> None:
-    ca = Certificates(tmp_path).ca
-    _, printed, _ = run("add", "n4", "--wait", "0", "--tls-ca", ca, location="keyspaces://127.0.0.1:7001")
-    assert f"--max-bytes {2**30} --tls-peer-ca {ca}" in printed
-    assert "--tls-ca" not in printed and "does not report" in printed

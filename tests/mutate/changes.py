@@ -79,21 +79,13 @@ def join_the_last_round(original: Any) -> Any:
     return begin_due_round
 
 
-def lease_from_the_answer(original: Any) -> Any:
+def date_round_by_its_answer(original: Any) -> Any:
     def on_heartbeat_response(state: Any, message: Any) -> None:
         original(state, message)
         if state.is_leader:
             state.reads.starts.append((state.ticks, message.round, state.log_time_ms))
 
     return on_heartbeat_response
-
-
-def forget_time_now(original: Any) -> Any:
-    def send_timeout_now(state: Any, peer: str) -> None:
-        original(state, peer)
-        state.lease_given_up = False
-
-    return send_timeout_now
 
 
 def alone_at_once(original: Any) -> Any:

@@ -83,10 +83,6 @@ def ignore_handovers(original: Any) -> Any:
     return lambda driver: original(driver) or driver.is_handing_over
 
 
-def trust_all_members(original: Any) -> Any:
-    return lambda driver: driver.leads
-
-
 def count_from_the_reply(original: Any) -> Any:
     def apply(copies: Any, asked: Any, *arguments: Any) -> None:
         original(copies, (asked[0], copies._boot_ns(), copies._wall_ns()), *arguments)
@@ -228,13 +224,6 @@ TABLE = [
         "node.log.log_driver.LogDriver.may_grant",
         always(True),
         of_leaders("11_followers_grant_nothing"),
-    ),
-    RuntimeMutation(
-        "grant-beside-earlier-releases",
-        "grants leases that a successor would not wait for (rule 12)",
-        "node.replication.driver.RaftDriver.successors_wait_for_leases",
-        trust_all_members,
-        of_leaders("12_nothing_is_granted_while_a_member_may_take_over_without_waiting"),
     ),
     RuntimeMutation(
         "grant-during-handover",

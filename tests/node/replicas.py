@@ -149,7 +149,6 @@ class Node:
             delay_us=lambda: self.write_us,
         )
         self.entry_versions: dict[str, int] = {}
-        self.members_with_leases: set[str] = set()
         parts = Parts(
             clock=self.clock,
             scheduler=scheduler,

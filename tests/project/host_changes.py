@@ -141,7 +141,7 @@ settings.configure(
         "cluster": {  # never called
             "BACKEND": BACKEND,
             "LOCATION": "keyspace://127.0.0.1:1,127.0.0.1:2/0",
-            "OPTIONS": {"consistency": "request", "evictable": False},
+            "OPTIONS": {"evictable": False},
         },
     },
 )

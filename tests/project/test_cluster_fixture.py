@@ -17,7 +17,7 @@ pytestmark = [
 ]
 
 SETTINGS = """
-CACHES["default"]["OPTIONS"] = {"consistency": "request", "timeout_ms": 30_000}
+CACHES["default"]["OPTIONS"] = {"timeout_ms": 30_000}
 CACHES["records"]["OPTIONS"] = {"timeout_ms": 30_000}
 CACHES["twin"] = CACHES["records"]
 """

@@ -220,7 +220,7 @@ node_hellos = st.builds(
     databases=st.integers(1, 100),
     value_bytes_max=st.integers(1, 2**40),
     frame_bytes_max=st.integers(1, 2**32),
-    release=st.text("012."),
+    release=st.text("12."),
 )
 
 
@@ -234,7 +234,7 @@ def test_node_hello_round_trip(hello: NodeHello) -> None:
     assert NodeHello.parse(over_the_wire(hello.message())) == hello
 
 
-@given(st.builds(ClientHello, st.integers(1, 99), st.none() | st.text("abc"), st.text("012.")))
+@given(st.builds(ClientHello, st.integers(1, 99), st.none() | st.text("abc"), st.text("12.")))
 def test_client_hello_round_trip(hello: ClientHello) -> None:
     assert ClientHello.parse(over_the_wire(hello.message())) == hello
 

@@ -96,7 +96,6 @@ def settings_of(plan: Plan) -> RuntimeSettings:
         raft=Config(
             election_ticks=10,
             busy_ticks=BUSY_TICKS,
-            lease_drift_max=0.1 if plan.leases else None,
             append_entries_max=plan.append_entries,
             inflight_messages_max=plan.inflight,
             snapshot_ticks=30,
@@ -128,11 +127,6 @@ class SimLinks:
         self._cluster = cluster
         self._host = node.host
         self._id = node.id
-
-    @property
-    def members_with_leases(self) -> set[str]:
-        nodes = self._cluster.nodes
-        return {member for member, host in self._cluster.hosts_by_id.items() if nodes[host].has_leases}
 
     def connected_ms(self, member: str) -> int:
         host = self._cluster.host_of(member)
@@ -183,5 +177,3 @@ def assemble(cluster: SimCluster, node: SimNode) -> None:
         give_up=node.gives_up,
     )
     node.runtime = RaftDriver(node.id, CLUSTER, parts)
-    if not node.has_leases:
-        node.runtime.grantor.begin_epoch = lambda: None  # such a release takes over without waiting

@@ -1,6 +1,6 @@
 """Checks a history against the guarantee of each consistency level.
 
-- *Safe* and *lease* reads, and all writes, have to be linearizable: there is one order in which each takes effect between its
+- *Safe* reads and all writes have to be linearizable: there is one order in which each takes effect between its
   beginning and its answer, and which explains all answers. Keys that no call joins are checked apart (linearizability is local).
 - A *session* read may see an older state, but none older than what its client has written or read before with a level other
   than dirty. A write that failed does not count: an error reply carries no index.

@@ -139,8 +139,6 @@ class SimCluster:
         membership = make_membership(node.id for node in self.nodes.values())
         for node in self.nodes.values():
             node.bootstrap = consensus.bootstrap_snapshot(membership)
-        for node in list(self.nodes.values())[: self.plan.old_members]:
-            node.has_leases = False
 
     def make_watch(self) -> Watch:
         """Create the invariant checker."""
@@ -266,8 +264,6 @@ class SimCluster:
 
     def open_node(self, node: SimNode) -> None:
         """Make the process of a node: see ``assembly.py``."""
-        if not node.has_leases and node.lives > 1:
-            node.has_leases = self.random.random() < 0.7  # a restart may be an upgrade
         assemble(self, node)
         if self.suspects.get(node.id, "").startswith("journal"):
             del self.suspects[node.id]  # the journal was read at the start, all of it

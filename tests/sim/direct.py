@@ -60,7 +60,7 @@ def indexes(events: Sequence[Event]) -> Iterator[tuple[str, Event]]:
         times.append(event.returned_us)
         highest.append(max(event.index, highest[-1] if highest else 0))
     for event in answered:
-        if event.level in ("safe", "lease"):
+        if event.level == "safe":
             place = bisect.bisect_left(times, event.invoked_us)
             if place and event.index < highest[place - 1]:
                 yield f"Somebody had seen index {highest[place - 1]} before this call began:", event
@@ -109,7 +109,7 @@ def counters(events: Sequence[Event]) -> Iterator[tuple[str, Event]]:
             other |= keys
             prefixes |= ranges
     for event in events:
-        if event.outcome != "ok" or event.call[0] not in ("get", "incr") or event.level not in ("safe", "lease"):
+        if event.outcome != "ok" or event.call[0] not in ("get", "incr") or event.level != "safe":
             continue
         key = (event.call[1], event.call[2])
         if key not in added or key in other or any(d == key[0] and key[1].startswith(p) for d, p in prefixes):
@@ -162,13 +162,13 @@ def _lost(writes: Sequence[Event], reads: Sequence[Event]) -> Iterator[tuple[str
         place = bisect.bisect_left(returns, read.invoked_us)
         newest = latest[place - 1] if place else None
         if read.result is None:
-            if newest is not None and read.level in ("safe", "lease"):
+            if newest is not None and read.level == "safe":
                 yield f"Nothing is there, though this was acknowledged before:\n  {newest.line()}", read
             continue
         wrote = writers.get(model.record_value(read.result), [])
         if not any(write.invoked_us <= read.returned_us for write in wrote):
             yield "Nobody had written this value:", read
-        elif read.level in ("safe", "lease") and newest is not None:
+        elif read.level == "safe" and newest is not None:
             if all(write.returned_us < newest.invoked_us for write in wrote):
                 yield f"This had replaced it before:\n  {newest.line()}", read
 

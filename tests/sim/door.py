@@ -33,8 +33,6 @@ def serve(node: SimNode, writer: int, request: Any, reply: Reply) -> None:
         reply: takes (result, index, age in ms), or an error. A provisional answer also has its claim.
     """
     level, call, min_index, max_staleness_ms, question = request
-    if not node.has_leases:
-        question = None
     try:
         check_call(call, LIMITS)
         if question and question[-1]:

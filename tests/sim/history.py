@@ -29,7 +29,7 @@ from typing import Any, Final
 from django_keyspace.exceptions import KeyspaceError, LocalError
 
 OUTCOMES: Final = ("ok", "error", "refused", "unknown")
-LEVELS: Final = ("safe", "lease", "session", "dirty")
+LEVELS: Final = ("safe", "session", "dirty")
 NEVER: Final = 1 << 62
 """When the answer of a call comes whose outcome is unknown."""
 

@@ -42,10 +42,10 @@ def stale_read(toy: Toy, at_us: int) -> None:
     _tell(toy, "i2", ("get", 0, X), at_us + 20, _old(toy, ("get", 0, X), 1))
 
 
-def stale_lease_read(toy: Toy, at_us: int) -> None:
+def read_of_a_deleted_key(toy: Toy, at_us: int) -> None:
     toy.call("i1", _set(X, toy.value()), at_us)
     toy.call("i1", ("delete", 0, X), at_us + 10)
-    _tell(toy, "i2", ("get", 0, X), at_us + 20, _old(toy, ("get", 0, X), 1), level="lease")
+    _tell(toy, "i2", ("get", 0, X), at_us + 20, _old(toy, ("get", 0, X), 1))
 
 
 def lost_write(toy: Toy, at_us: int) -> None:
@@ -270,7 +270,7 @@ def expired_value_comes_back(toy: Toy, at_us: int) -> None:
 INCIDENTS: Final[dict[str, Callable[[Toy, int], None]]] = {
     function.__name__.replace("_", " "): function
     for function in (
-        stale_read, stale_lease_read, lost_write, lost_delete, double_increment, lost_increment, reordered_cas,
+        stale_read, read_of_a_deleted_key, lost_write, lost_delete, double_increment, lost_increment, reordered_cas,
         both_swapped, both_added, half_a_rename, rename_that_copies, phantom_value, phantom_key,
         refused_write_happened, resent_set, resent_delete, unknown_twice, torn_set_many, torn_atomic,
         prune_that_misses, torn_listing, session_goes_back, session_misses_own_write, session_misses_across_keys,

@@ -28,7 +28,7 @@ POPULAR = (b"h0", b"h1", b"h2", b"hp0", b"hp1")
 FADING = (b"g0", b"g1")
 QUEUE = b"q0"
 PREFIX = b"p"
-LEVELS = ("safe", "safe", "lease", "session", "dirty")
+LEVELS = ("safe", "safe", "safe", "session", "dirty")
 
 
 @dataclass(frozen=True)

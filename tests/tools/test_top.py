@@ -112,14 +112,13 @@ def test_misses_by_prefix(place: Place, settings: Any) -> None:
     assert any(line.split()[1:3] == [":1:search:", "0"] for line in lines_of(found, 3))
 
 
-def test_silent_and_older_nodes_are_named(one_node: RunningNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    [new] = call_counts.report([], {(0, b"news:1"): [4, 0, 1]})[0]["contents"]
-    old = {name: value for name, value in new.items() if name != "misses"}
-    reports = {"n1": [{"contents": [new]}], "n2": [{"contents": [old]}]}
+def test_silent_nodes_are_named(one_node: RunningNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    [row] = call_counts.report([], {(0, b"news:1"): [4, 0, 1]})[0]["contents"]
+    reports = {"n1": [{"contents": [row]}], "n2": [{"contents": [row]}]}
     monkeypatch.setattr(top, "ask_reports", lambda *arguments: (reports, ["n3: No node answers."]))
     ran = run("keyspace_top", "--location", one_node.location, "--seconds", 1, "--json")
-    assert [(row["reads_per_s"], row["misses_per_s"]) for row in ran.json["prefixes"]] == [(8, None)]
-    assert ran.err.splitlines() == ["! n3: No node answers.", "! n2 runs an older release, which counts no misses."]
+    assert [(row["reads_per_s"], row["misses_per_s"]) for row in ran.json["prefixes"]] == [(8, 2)]
+    assert ran.err.splitlines() == ["! n3: No node answers."]
 
 
 def test_keys_beyond_the_limit_count_for_their_prefix(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,7 +7,7 @@ from django_keyspace.node.cluster.handshake import PeerHello
 
 
 def require_same_store(own: PeerHello, peer: PeerHello) -> None:
-    """Compare the settings that affect the results of operations and the safety of lease reads.
+    """Compare the settings that affect the results of operations.
 
     Arguments:
         own: the hello of this node.
@@ -21,21 +21,8 @@ def require_same_store(own: PeerHello, peer: PeerHello) -> None:
             f"Node {peer.name} has {_describe_store(peer.store)}, but node {own.name} has {_describe_store(own.store)}. "
             "These settings must be equal on all nodes. Restart the node that differs."
         )
-    if peer.lease != own.lease:
-        raise PeerRefused(
-            f"Node {peer.name} has {_describe_lease(peer.lease)}, but node {own.name} has {_describe_lease(own.lease)}. Lease "
-            "reads require the same --lease-drift-max and --election-timeout-ms on all nodes. Restart the node that "
-            "differs."
-        )
 
 
 def _describe_store(store: tuple[int, ...]) -> str:
     databases, value_bytes_max = (*store, 0, 0)[:2]
     return f"{databases} databases and values of up to {value_bytes_max:,} bytes"
-
-
-def _describe_lease(lease: tuple[int, ...]) -> str:
-    drift, timeout_ms = (*lease, 0, 0)[:2]
-    return (
-        f"leases with a drift of {drift / 1e6:g} and an election timeout of {timeout_ms:,} ms" if drift else "no leases"
-    )

@@ -1,8 +1,8 @@
 """The read path that Raft (``replication/reads.py``) and etcd (``node/etcd/reads.py``) share.
 
 A read asks for a *view*: the store at one log time, by which records expire. Its *level* says how current the view must
-be. A safe read waits until the cluster has confirmed that it will see every acknowledged write, and a lease read does
-so unless a lease proves that already. Other levels read this node's copy, within the limits that the caller sets.
+be. A safe read waits until the cluster has confirmed that it will see every acknowledged write. Other levels read this
+node's copy, within the limits that the caller sets.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from django_keyspace.node.log.commit_log import UNKNOWN_AGE_MS, Ready, View
 from django_keyspace.node.log.pending_reads import Batch, Readable, StoreView, WaitingReads
 from django_keyspace.node.settings.runtime_settings import RuntimeSettings
 from django_keyspace.operations import Call
+from django_keyspace.operations.arguments import FORMER_LEVEL
 from django_keyspace.operations.provisional import Claim, TermReport
 from django_keyspace.operations.results import Members
 
-SAFE: Final = "safe"
-LEASE: Final = "lease"
+_CONFIRMED_LEVELS: Final = ("safe", FORMER_LEVEL)
 BEHIND_MS: Final = 3_000
 """A member whose copy is this stale is no longer caught up."""
 BEHIND_ELECTIONS: Final = 3
@@ -74,8 +74,8 @@ class LogReads(ABC):
         self._scheduler = scheduler
         self._settings = settings
         self._waiting = WaitingReads(self._answer, self._refuse)
-        # The reads that the next flush will ask to have confirmed: lease reads under True, safe reads under False.
-        self._gathering: dict[bool, Batch] = {}
+        # The reads that the next flush will ask to have confirmed.
+        self._gathering: Batch | None = None
         # Confirmed reads never use an earlier log time than this, so that an expired record cannot reappear.
         self._floor_ms = 0
         self._caught_up_limit_ms = max(BEHIND_MS, BEHIND_ELECTIONS * settings.election_timeout_ms)
@@ -85,10 +85,6 @@ class LogReads(ABC):
     @abstractmethod
     def age_ms(self) -> int | None:
         """An upper bound on the staleness of this node's copy; None if it is unknown."""
-
-    @abstractmethod
-    def _leased_view(self) -> View | None:
-        """Return the view for a lease read, or None if the read must wait."""
 
     @abstractmethod
     def _refusal(self) -> KeyspaceError | None:
@@ -125,10 +121,8 @@ class LogReads(ABC):
 
     def at_once(self, level: str, min_index: int = 0, max_staleness_ms: int | None = None) -> View | None:
         """See :meth:`Reads.at_once`."""
-        if level == SAFE or not self._driver.can_read:
+        if level in _CONFIRMED_LEVELS or not self._driver.can_read:
             return None
-        if level == LEASE:
-            return self._leased_view()
         self._driver.hurry()
         age_ms = self.age_ms
         if min_index > self._machine.applied_index or _is_older(age_ms, max_staleness_ms):
@@ -147,9 +141,9 @@ class LogReads(ABC):
         if (view := self.at_once(level, min_index, max_staleness_ms)) is not None:
             ready(view)
         # The remaining branches deal with the reasons for which at_once() has no view.
-        elif level in (SAFE, LEASE):
+        elif level in _CONFIRMED_LEVELS:
             # Wait for the cluster's confirmation.
-            self._gather(level == LEASE, ready)
+            self._gather(ready)
         elif not self._driver.can_read:
             ready(self._catching_up_error())
         elif _is_older(age_ms := self.age_ms, max_staleness_ms):
@@ -185,17 +179,16 @@ class LogReads(ABC):
         """See :meth:`Reads.in_thread`."""
         self._scheduler.in_thread("reader", read, done)
 
-    def _gather(self, is_lease: bool, ready: Ready) -> None:
+    def _gather(self, ready: Ready) -> None:
         """Queue a read for confirmation, together with the other reads of this loop iteration."""
         refusal = self._refusal()
         if refusal is not None:
             ready(refusal)
             return
-        batch = self._gathering.get(is_lease)
-        if batch is None:
-            batch = self._gathering[is_lease] = Batch(self._log_clock.now_ms(), [])
+        if self._gathering is None:
+            self._gathering = Batch(self._log_clock.now_ms(), [])
             self._driver.flush_soon()
-        batch.ready.append(ready)
+        self._gathering.ready.append(ready)
 
     def _wait_for(self, min_index: int, ready: Ready) -> None:
         """Hold a read until ``min_index``, which its session has seen, is applied. Refuse it after a short wait."""
@@ -229,8 +222,8 @@ class LogReads(ABC):
 
     def confirmations_ended(self, error: KeyspaceError) -> None:
         """Refuse the reads that await confirmation, because none will come."""
-        gathering, self._gathering = self._gathering, {}
-        for batch in gathering.values():
+        batch, self._gathering = self._gathering, None
+        if batch is not None:
             self._refuse(batch, error)
         self._waiting.refuse_unconfirmed(error)
 

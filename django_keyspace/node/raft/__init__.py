@@ -53,7 +53,7 @@ If something fails
 Time
 
 11. Call :meth:`~Raft.tick` once per tick of a monotonic clock that keeps running while the machine sleeps. Deliver missed
-    ticks (one election timeout's worth is enough) *before* stepping queued messages and before a lease read. A leader
+    ticks (one election timeout's worth is enough) *before* stepping queued messages. A leader
     that slept must learn that it may have been replaced. A follower must not count its sleep against a heartbeat that it
     has only just read, so it may skip missed ticks, but never get them later. Never deliver more ticks than have passed.
     Report late ticks to a leader with :meth:`~Raft.was_away`, or it steps down before reading the replies that arrived

@@ -3,7 +3,7 @@
 A sign says that its sender works, but cannot step its core now. It names the term and the leader that the sender knows.
 
 Signs only postpone timeouts: a follower's election, and a leader's stepping down. To the rest of the core, that looks like a
-slow clock, on which no guarantee depends. A lease is the exception, but only by the leader's own ticks, which go on.
+slow clock, on which no guarantee depends.
 """
 
 from __future__ import annotations

@@ -126,6 +126,7 @@ def describe(runtime: RaftDriver, connected: Collection[str], entry_versions: Ma
                 "lag": 0 if is_self else core.last_index - peer.match if peer else None,
                 "flow": peer.flow if peer else None,
                 "snapshot_bytes_sent": runtime.snapshot_bytes_sent(member),
+                "second_place": None,
                 "heard_ms_ago": 0 if is_self else peer.heard_ticks_ago * tick_ms if peer else None,
             }
         )

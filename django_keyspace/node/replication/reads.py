@@ -2,7 +2,6 @@
 
 =========  ===========================================================================================================
 safe       the leader; a majority confirms, to it or to the client, that it still leads; sees every acknowledged write
-lease      like safe, but without a round trip while a majority has promised not to elect another leader
 session    any node that has applied what the session has seen
 dirty      any node, however stale its copy is
 =========  ===========================================================================================================
@@ -63,16 +62,6 @@ class NodeReads(LogReads):
         super().__init__(driver, machine, log_clock, scheduler, settings)
         self._raft_driver = driver
         self._freshness = Freshness(clock)
-
-    def _leased_view(self) -> StoreView | None:
-        """Return the view for a lease read, if the lease is valid and the store has applied all committed entries."""
-        self._raft_driver.pass_time()  # first, since the lease may have expired while this process slept
-        lease = self._raft_driver.raft.lease
-        if lease is None or lease.index > self._machine.applied_index:
-            return None
-        if lease.log_time_ms > self._floor_ms:  # Fast path: otherwise reading the clock would change nothing
-            return self._confirmed_view(self._log_clock.now_ms(), lease.log_time_ms)
-        return self._view(self._floor_ms, 0)
 
     @property
     def gives_claims(self) -> bool:
@@ -172,22 +161,20 @@ class NodeReads(LogReads):
         self._log_clock.hear_leader(log_time_ms)
 
     def ask(self) -> None:
-        """Ask a majority to confirm that this node leads: once for the queued safe reads, and once for lease reads.
+        """Ask a majority to confirm that this node leads, once for all queued reads.
 
-        Each batch of reads then waits under the id that the core gives its request, until :meth:`process_confirmations`
-        gets the outcome.
+        They then wait under the id that the core gives the request, until :meth:`process_confirmations` gets the outcome.
         """
-        if not self._gathering:
+        batch = self._gathering
+        if batch is None:
             return
+        self._gathering = None
         raft = self._raft_driver.raft
-        gathering, self._gathering = self._gathering, {}
-        for is_lease, batch in gathering.items():
-            if not is_lease:
-                raft.raise_log_time(batch.came_ms)  # the round that confirms the reads carries it
-            try:
-                self._waiting.ask(raft.read_index(lease=is_lease), batch)
-            except consensus.Refused as error:
-                self._refuse(batch, self._raft_driver.public(error))
+        raft.raise_log_time(batch.came_ms)  # the round that confirms the reads carries it
+        try:
+            self._waiting.ask(raft.read_index(), batch)
+        except consensus.Refused as error:
+            self._refuse(batch, self._raft_driver.public(error))
 
     def process_confirmations(self, ready: consensus.Ready) -> None:
         """Process the confirmed and refused reads of a `Ready`."""
@@ -209,7 +196,7 @@ class NodeReads(LogReads):
 
         A key that one safe read saw expire must not reappear, even under the next leader. That leader starts from the
         latest log time that a majority has heard. So a safe read uses its arrival time, which its own round has sent to
-        a majority. A lease read has no round, so it uses the latest time that any round has confirmed.
+        a majority.
         """
         self._floor_ms = max(self._floor_ms, min(came_ms, majority_ms))
         return self._view(self._floor_ms, 0)

@@ -9,7 +9,6 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Final
 
-from django_keyspace._utils.textfiles import without_comments
 from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.node.security.tls import ServerTls, content_of
 from django_keyspace.node.settings.config import NodeConfig
@@ -120,7 +119,7 @@ class CredentialReloader:
             secret_in_file = _secret_at_restart(self._secret_file)
         except ConfigurationError as error:
             return f"A restart would fail. {error}"
-        if without_comments(secret_in_file) == without_comments(self.secret or b""):
+        if secret_in_file == self.secret:
             return None
         return (
             f"The secret file {self._secret_file} has changed, so a restart would change the secret. "

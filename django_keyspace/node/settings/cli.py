@@ -42,6 +42,8 @@ from django_keyspace.store.options import MAX_BYTES_DEFAULT
 ETCD_PASSWORD_VARIABLE: Final = "KEYSPACE_ETCD_PASSWORD"
 LISTEN_DEFAULT: Final = f"127.0.0.1:{PORT_DEFAULT}"
 _BOOLEANS: Final = ("true", "false")
+_REMOVED_WORD: Final = "lease_drift_max"
+"""A setting of release 0.19.0, which is refused with its upgrade step."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +58,6 @@ class Flag:
         choices: the allowed values, or None for any.
         is_number: whether its value is an integer.
         short: its aliases on the command line.
-        is_fraction: whether its value is a float.
         is_repeated: whether it may be given several times; in TOML and the settings its value is a list.
         is_first: whether it applies only to a node's first start.
     """
@@ -68,7 +69,6 @@ class Flag:
     choices: tuple[str, ...] | None = None
     is_number: bool = False
     short: tuple[str, ...] = ()
-    is_fraction: bool = False
     is_repeated: bool = False
     is_first: bool = False
 
@@ -77,7 +77,7 @@ class Flag:
         """Converts its value on the command line."""
         if self.choices == _BOOLEANS:
             return str.lower
-        return int if self.is_number else float if self.is_fraction else str
+        return int if self.is_number else str
 
     @property
     def flag(self) -> str:
@@ -201,13 +201,6 @@ _CLUSTER: Final = (
         is_number=True,
     ),
     Flag(
-        "lease_drift_max",
-        "FRACTION",
-        None,
-        "Enable lease reads. The value is the largest difference between the nodes' clock rates, such as 0.1.",
-        is_fraction=True,
-    ),
-    Flag(
         "snapshot_entries",
         "N",
         SNAPSHOT_ENTRIES_DEFAULT,
@@ -326,10 +319,20 @@ def add_arguments(parser: argparse.ArgumentParser, defaults: Mapping[str, Any] |
         action="store_true",
         help="Validate the configuration, certificates and scripts without touching the data, and exit.",
     )
+    parser.add_argument("--lease-drift-max", dest=_REMOVED_WORD, help=argparse.SUPPRESS)
+
+
+def _removed_setting_error(spelling: str) -> ConfigurationError:
+    return ConfigurationError(
+        f"{spelling} was removed, with the consistency level 'lease'. Delete it. If members of 0.19.0 still run with it, "
+        "restart them all together without it before you upgrade them."
+    )
 
 
 def lower_words(defaults: Mapping[str, Any] | None) -> dict[str, Any]:
     """Return the site's settings with lower-case names. Raises :class:`ConfigurationError` for an unknown name."""
+    if _REMOVED_WORD.upper() in (defaults or {}):
+        raise _removed_setting_error(f"The setting {_REMOVED_WORD.upper()}")
     words = {row.word.upper(): row.word for row in FLAGS}
     unknown = [name for name in defaults or {} if name not in words]
     if unknown:
@@ -408,7 +411,6 @@ def config_from(
         join=tuple(map(_address, _addresses("join", values["join"]))),
         advertise=_address(str(values["advertise"])) if values["advertise"] else None,
         election_timeout_ms=values["election_timeout_ms"],
-        lease_drift_max=values["lease_drift_max"],
         snapshot_entries=values["snapshot_entries"],
         tls_peer_ca=_path(values["tls_peer_ca"]),
         replica_group=values["replica_group"] or None,
@@ -494,6 +496,8 @@ def _merged_values(options: Mapping[str, Any], defaults: Mapping[str, Any] | Non
     Raises:
         ConfigurationError: a value has the wrong type, or the node lacks a name or a data folder.
     """
+    if options.get(_REMOVED_WORD) is not None:
+        raise _removed_setting_error("--lease-drift-max")
     values: dict[str, Any] = {flag.word: flag.default for flag in FLAGS} | lower_words(defaults)
     if options.get("config"):
         values |= _read_toml(str(options["config"]))
@@ -522,8 +526,6 @@ def _check_value(flag: Flag, value: Any) -> None:
         raise ConfigurationError(f"{flag.word} must be one of {', '.join(flag.choices)}, not {value!r:.80}.")
     if flag.is_number and type(value) is not int:
         raise ConfigurationError(f"{flag.word} must be a whole number, not {value!r:.80}.")
-    if flag.is_fraction and type(value) not in (int, float, type(None)):
-        raise ConfigurationError(f"{flag.word} must be a number, not {value!r:.80}.")
 
 
 def _read_toml(path: str) -> dict[str, Any]:
@@ -533,6 +535,8 @@ def _read_toml(path: str) -> dict[str, Any]:
         values = tomllib.loads(read_text(path, "The configuration file"))
     except tomllib.TOMLDecodeError as error:
         raise ConfigurationError(f"The configuration file {path} is not TOML: {error}.") from error
+    if _REMOVED_WORD in values:
+        raise _removed_setting_error(f"The setting {_REMOVED_WORD} in {path}")
     unknown = sorted(set(values) - flag_names)
     if unknown:
         raise ConfigurationError(

@@ -71,8 +71,6 @@ class NodeConfig:
         advertise: the address at which the other nodes and the clients of a cluster reach it; None for the listen
             address.
         election_timeout_ms: followers start an election after this long without hearing from a leader.
-        lease_drift_max: the largest fraction by which one node's clock may run faster than another's. If clocks drift
-            more, a lease read can be stale. None disables lease reads.
         snapshot_entries: the number of applied log entries between snapshots. The default grows with the store.
         tls_peer_ca: file with the authorities of the other nodes' certificates; None for ``tls_ca``, or the system's.
         replica_group: the Unix group that may read the node's store; None for the node's user only.
@@ -109,7 +107,6 @@ class NodeConfig:
     join: tuple[str, ...] = ()
     advertise: str | None = None
     election_timeout_ms: int = ELECTION_TIMEOUT_MS
-    lease_drift_max: float | None = None
     snapshot_entries: int = SNAPSHOT_ENTRIES_DEFAULT
     tls_peer_ca: str | None = None
     replica_group: str | None = None
@@ -248,9 +245,7 @@ class NodeConfig:
         # A leader waits for a stuck disk for at least one election timeout.
         stuck_ticks = max(STUCK_DISK_MS // tick_ms, TICKS_PER_ELECTION)
         try:
-            raft = Config(
-                election_ticks=TICKS_PER_ELECTION, stuck_ticks=stuck_ticks, lease_drift_max=self.lease_drift_max
-            )
+            raft = Config(election_ticks=TICKS_PER_ELECTION, stuck_ticks=stuck_ticks)
         except InvalidConfig as error:
             raise ConfigurationError(str(error)) from error
         return RuntimeSettings(tick_ms=tick_ms, raft=raft, snapshot_entries=self.snapshot_entries)

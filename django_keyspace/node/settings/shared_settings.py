@@ -24,7 +24,6 @@ SHARED: Final = {
     "tls_peer_ca": "A member refuses new links to nodes without a certificate from one of these CAs.",
     "databases": "Members that differ refuse each other.",
     "value_bytes_max": "Members that differ refuse each other.",
-    "lease_drift_max": "Members that differ refuse each other.",
     "log": "Nodes with another log in etcd form another cluster.",
     "shared_snapshots": "A node without that folder cannot restore from it.",
     "etcd_quota_bytes": "The leader's value decides when the log counts as full.",

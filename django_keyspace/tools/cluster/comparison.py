@@ -22,12 +22,10 @@ from django_keyspace.exceptions import (
     NoLeader,
     StorageError,
     TransportError,
-    UnknownOperation,
 )
 from django_keyspace.operations.node_status import NodeStatus
 from django_keyspace.tools.cluster.diagnosis import ETCD, Answer, Answers, why_no_leader
 from django_keyspace.tools.cluster.node_client import NodeGroup, ask_all
-from django_keyspace.tools.cluster.node_reports import older_node
 from django_keyspace.tools.output.progress import Progress
 from django_keyspace.tools.output.tables import counted
 
@@ -189,8 +187,6 @@ class _Attempt:
         for name, member in list(self._members.items()):
             try:
                 rows_max = max(rows_max, self._ask(member, "compare_begin"))
-            except UnknownOperation:
-                self._leave_out(name, older_node(name))
             except KeyspaceError as error:
                 self._leave_out(name, error)
         return rows_max

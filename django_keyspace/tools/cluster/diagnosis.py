@@ -104,7 +104,7 @@ def lag_of(answer: Answer, answers: Answers) -> int | None:
 
 
 def oldest_release(answers: Answers) -> str | None:
-    """Return the oldest release that can read the log of every member. Members up to release 0.13.0 do not report it."""
+    """Return the oldest release that can read the log of every member."""
     releases = [status["oldest_release"] for status in answers.statuses if status.get("oldest_release")]
     return max(releases, key=_release_numbers, default=None)
 
@@ -271,7 +271,7 @@ def warnings_of(answers: Answers) -> list[str]:
 
 
 def about_syncs(status: NodeStatus) -> list[str]:
-    """Return a warning if a single node's syncs fail. Nodes up to release 0.17.0 do not report that."""
+    """Return a warning if a single node's syncs fail."""
     if not (status["store"] or {}).get("are_syncs_failing"):
         return []
     return [
@@ -281,7 +281,7 @@ def about_syncs(status: NodeStatus) -> list[str]:
 
 
 def about_headroom(store: Mapping[str, Any]) -> list[str]:
-    """Return a warning if non-evictable data nears a store's limit. Nodes up to release 0.5.0 do not report that."""
+    """Return a warning if non-evictable data nears a store's limit."""
     kept_bytes = store.get("kept_bytes")
     if not kept_bytes or kept_bytes < KEPT_SHARE_MAX * store["limit_bytes"]:
         return []
@@ -313,7 +313,7 @@ def _duplicate_member_warnings(statuses: list[NodeStatus]) -> list[str]:
         (member["name"], member["address"], member["second_place"])
         for status in statuses
         for member in status.get("members") or []
-        if member.get("second_place")
+        if member["second_place"]
     }
     return [
         f"{name} is running twice, at {address} and at {second_address}, from copies of one data folder. The cluster "
@@ -366,7 +366,7 @@ def about_lone_voter(members: list[MemberStatus]) -> list[str]:
 
 
 def about_lag(answers: Answers) -> list[str]:
-    """Return a warning for each member that has not caught up. Nodes up to release 0.7.0 do not report that."""
+    """Return a warning for each member that has not caught up."""
     return [
         f"{answer.name} has not caught up: it is {counted(lag_of(answer, answers) or 0, 'entry')} behind. "
         "If that lasts, check its processor, disk and network."
@@ -403,7 +403,7 @@ def _node_warnings(statuses: list[NodeStatus]) -> list[str]:
 
 def own_warnings(status: NodeStatus) -> list[str]:
     """Return a node's own warnings, which concern its secret, certificates, data folder and scripts."""
-    return [f"{status['node']}: {warning}" for warning in status.get("warnings") or []]
+    return [f"{status['node']}: {warning}" for warning in status["warnings"]]
 
 
 def _release_warnings(statuses: list[NodeStatus]) -> list[str]:

@@ -38,8 +38,6 @@ class NodeDurability(NamedTuple):
         )
         if self.syncs_on_request:
             return f"{remedy} An alias with OPTIONS['evictable'] = False needs no flag."
-        if self.durability == "interval":
-            return f"{remedy} From release 0.17.0, a node syncs the writes of a DurableCache without that flag."
         return remedy
 
 

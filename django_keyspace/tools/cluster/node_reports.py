@@ -6,17 +6,12 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final
 
 from django_keyspace.client.remote import ask_node
-from django_keyspace.exceptions import KeyspaceError, NoConnection, NotSupported, UnknownOperation
+from django_keyspace.exceptions import KeyspaceError, NoConnection
 from django_keyspace.tools.cluster.diagnosis import Answer
 from django_keyspace.tools.cluster.node_client import NodeGroup, ask_all
 
 PATIENCE_MS: Final = 120_000
 """Surveying a large store takes a long time."""
-
-
-def older_node(name: str) -> NotSupported:
-    """Return the error for an older node that does not support a request."""
-    return NotSupported(f"Node {name} runs an older release that cannot do this. Upgrade the node, and try again.")
 
 
 def ask_reports(nodes: NodeGroup, subject: str, window_ms: int = 0) -> tuple[dict[str, list[Any]], list[str]]:
@@ -42,8 +37,6 @@ def ask_reports(nodes: NodeGroup, subject: str, window_ms: int = 0) -> tuple[dic
         call = ("node_report", subject, window_ms)
         try:
             return ask_node(answer.endpoint, nodes.security, *call, timeout_ms=window_ms + PATIENCE_MS)
-        except UnknownOperation:
-            return older_node(answer.name)
         except KeyspaceError as error:
             return error
 

@@ -12,7 +12,6 @@ from typing import Final, NamedTuple
 
 from django.conf import settings
 
-from django_keyspace._utils.textfiles import without_comments
 from django_keyspace.backend.aliases import entry_config
 from django_keyspace.exceptions import AuthenticationFailed, KeyspaceError, ProtocolError
 from django_keyspace.node.settings.shared_settings import SHARED
@@ -140,7 +139,7 @@ def _secret_rotation_risks(
     During a rotation, the caller has two secrets, and reaches a member that knows either. So this asks the members
     again, with one secret at a time.
     """
-    secrets = secrets_of(without_comments(group.security.secret or b""))
+    secrets = secrets_of(group.security.secret or b"")
     if len(secrets) == 1:
         return
     member_ids = {member["id"] for member in members}
@@ -204,19 +203,11 @@ def _needed_authorities(ca: str, cert: str | None) -> list[Validity]:
 def _differing_setting_risks(answers: Answers, voters: list[MemberStatus]) -> Iterator[Risk]:
     statuses = _statuses_by_id(answers)
     answering = [voter for voter in voters if voter["id"] in statuses]
-    by_voter = {voter["name"]: _settings_of(statuses[voter["id"]]) for voter in answering}
+    by_voter = {voter["name"]: statuses[voter["id"]]["shared_settings"] for voter in answering}
     for word in (*SHARED, "extras"):
         values = {name: reported[word] for name, reported in by_voter.items() if word in reported}
         if len(set(values.values())) > 1:
             yield Risk(tuple(values), f"The voters differ in {word}: {_describe_values(word, values)}. {_advice(word)}")
-
-
-def _settings_of(status: NodeStatus) -> dict[str, str]:
-    """Return a node's shared settings. Nodes up to release 0.13.0 report only their size limit."""
-    if "shared_settings" in status:
-        return dict(status["shared_settings"])
-    max_bytes = (status["store"] or {}).get("max_bytes")
-    return {"max_bytes": str(max_bytes)} if max_bytes else {}
 
 
 def _describe_values(word: str, values: dict[str, str]) -> str:

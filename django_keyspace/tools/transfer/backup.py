@@ -26,7 +26,6 @@ from django_keyspace.exceptions import (
     NoSpace,
     ProtocolError,
     StorageError,
-    UnknownOperation,
 )
 from django_keyspace.node.server.backup_copies import CRC_BYTES, copy_store
 from django_keyspace.operations import safe_read
@@ -35,7 +34,6 @@ from django_keyspace.protocol.security import Security
 from django_keyspace.store import Store
 from django_keyspace.tools.cluster.diagnosis import Answer, Answers, lag_of
 from django_keyspace.tools.cluster.node_client import NodeGroup, ask_all
-from django_keyspace.tools.cluster.node_reports import older_node
 from django_keyspace.tools.targets import Target
 from django_keyspace.tools.transfer.backup_file import (
     BackupWriter,
@@ -107,10 +105,7 @@ class NodeSource:
             link, security=self._security, deadline_at_s=deadline_at_s, timeout_ms=PIECE_TIMEOUT_MS
         )
         try:
-            try:
-                metadata = _ask(connection, "copy_begin")
-            except UnknownOperation as error:
-                raise older_node(self.name) from error
+            metadata = _ask(connection, "copy_begin")
             if self.kind == "cluster":
                 # Each member has its own store id, and the next backup may be read from another member.
                 metadata["store_id"] = self._cluster_id

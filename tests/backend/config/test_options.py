@@ -96,7 +96,6 @@ BAD = [
     ("MAX_ENTRIES", 0), ("MAX_ENTRIES", "300"), ("CULL_FREQUENCY", -1), ("durability", "always"), ("durability", None),
     ("max_bytes", 0), ("max_bytes", "1 gig"), ("map_bytes", 5), ("databases", 0), ("value_bytes_max", 0),
     ("reverse_key_function", 5), ("secret", "long enough for a secret"), ("tls", {}), ("scan_warning_keys", -1),
-    ("request_check", "dirty"),
     ("consistency", "eventual"), ("consistency", None), ("max_staleness_ms", -1), ("max_staleness_ms", "1 s"),
     ("leader_timeout_ms", 0), ("leader_timeout_ms", 1.5), ("replica", "auto"), ("replica", None),
 ]  # fmt: skip
@@ -122,12 +121,23 @@ NOT_DEFAULT = {
 }  # fmt: skip
 
 
-def test_request_is_another_name_of_safe() -> None:
-    options = {"consistency": "request", "request_check": "lease", "max_staleness_ms": 50}
-    assert conf.read_config("keyspace://h:1", options) == conf.read_config("keyspace://h:1", {})
+@pytest.mark.parametrize("location", ["/x", "keyspace://h:1"])
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"consistency": "request"}, "level 'request' was removed. Delete 'consistency' and any 'max_staleness_ms'"),
+        ({"CONSISTENCY": "lease"}, "level 'lease' was removed. Delete 'consistency'"),
+        ({"request_check": "safe"}, "'request_check' was removed.* Delete it"),
+        ({"REQUEST_CHECK": "safe"}, "'request_check' was removed"),
+        ({"consistency": "request", "request_check": "lease"}, "'request' was removed.*'request_check' was removed"),
+    ],
+)
+def test_a_removed_setting_is_refused_with_its_upgrade_step(location: str, options: dict, message: str) -> None:
+    with pytest.raises(ConfigurationError, match=message):
+        conf.read_config(location, options)
 
 
-@pytest.mark.parametrize("name", [name for name in OPTIONS if name != "request_check"])
+@pytest.mark.parametrize("name", OPTIONS)
 def test_no_option_is_ignored(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(conf, "require_local_reads", lambda: None)  # Windows has none
     location = "keyspaces://h:1" if name in ("replica", "secret", "tls") else "/x"

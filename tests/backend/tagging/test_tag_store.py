@@ -1,4 +1,4 @@
-"""A value with tags is stored by one operation, or by several where nodes refuse it. Both ways follow the same rules."""
+"""A value with tags is stored by one operation, or by several where one cannot do it. Both ways follow the same rules."""
 
 from __future__ import annotations
 
@@ -7,38 +7,29 @@ from typing import Any
 
 import pytest
 
-from django_keyspace._platform import steady_s
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.backend.tagging import tag_store
-from django_keyspace.backend.writes import planner
-from django_keyspace.client import old_nodes
-from django_keyspace.exceptions import NotSupported, UnknownOperation, ValueTooLarge
+from django_keyspace.exceptions import ValueTooLarge
 from django_keyspace.store.records.tag_records import tag_key
 from tests.support.aliases import DATABASE, KEY_PREFIX, alias_params
 
 
-def spy(cache: KeyspaceCache, refusal: type[Exception] | None = None) -> list[str]:
-    """Return a list that gets the name of each operation. ``set_tagged`` raises ``refusal``."""
+def spy(cache: KeyspaceCache) -> list[str]:
+    """Return a list that gets the name of each operation."""
     names, send = [], cache._send_operation
 
     def sending(*call: Any) -> Any:
         names.append(call[0])
-        if refusal is not None and call[0] == "set_tagged":
-            raise refusal("an earlier release")
         return send(*call)
 
     cache._send_operation = sending
     return names
 
 
-@pytest.fixture(autouse=True)
-def _no_refusal_yet(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(planner, "_old_nodes", old_nodes.OldNodes(planner._old_nodes.retry_s))
-
-
 @pytest.fixture(params=["one operation", "several"])
-def either_way(request: pytest.FixtureRequest, cache: KeyspaceCache) -> KeyspaceCache:
-    spy(cache, UnknownOperation if request.param == "several" else None)
+def either_way(request: pytest.FixtureRequest, cache: KeyspaceCache, monkeypatch: pytest.MonkeyPatch) -> KeyspaceCache:
+    if request.param == "several":
+        monkeypatch.setattr(tag_store, "as_one_operation", lambda call, limit_bytes: None)
     return cache
 
 
@@ -52,19 +43,6 @@ def test_a_set_with_tags_is_one_operation(cache: KeyspaceCache) -> None:
     assert not cache.set("k", 4, xx=True, tags="a")
     assert cache.add("m", 5, tags="a")
     assert cache.get_many("klm") == {"l": 2, "m": 5}
-
-
-@pytest.mark.parametrize("refusal", [UnknownOperation, NotSupported])
-def test_an_earlier_release_is_asked_again_only_after_a_while(
-    cache: KeyspaceCache, refusal: type[Exception], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    names = spy(cache, refusal)
-    for number in range(3):
-        assert cache.set("k", number, tags="t") and cache.get("k") == number
-    assert names.count("set_tagged") == 1
-    monkeypatch.setattr(old_nodes, "steady_s", lambda: steady_s() + planner._old_nodes.retry_s)
-    cache.set("k", 3, tags="t")
-    assert names.count("set_tagged") == 2
 
 
 def computing(meanwhile: Callable[[], object]) -> Callable[[], str]:

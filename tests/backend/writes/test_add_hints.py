@@ -100,7 +100,7 @@ def calls_of_a_second_refusal(location: str, **options: Any) -> list[tuple[Any, 
     return calls
 
 
-@pytest.mark.parametrize("level", ["safe", "lease", "session", "dirty"])
+@pytest.mark.parametrize("level", ["safe", "session", "dirty"])
 def test_the_read_is_safe_at_any_level(lasting_node: Any, level: str) -> None:
     assert calls_of_a_second_refusal(lasting_node.location, consistency=level) == [("at", "safe")] * 2
 

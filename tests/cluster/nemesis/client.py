@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 
 from tests.sim.history import History, now_us
 
-LEVELS = ("safe", "lease", "session", "dirty")
+LEVELS = ("safe", "session", "dirty")
 EPOCH_US = 1_500_000
 """How long the workers keep the same keys. The checker's search slows down with more calls per key."""
 PAUSE_S = 0.02

@@ -35,8 +35,8 @@ pytestmark = pytest.mark.contract
 
 
 @contextlib.contextmanager
-def _cluster_with_leases(folder: Path) -> Iterator[Place]:
-    with running_cluster(3, data=folder, value_bytes_max=VALUE_BYTES_MAX, lease_drift_max=0.1) as running:
+def _cluster(folder: Path) -> Iterator[Place]:
+    with running_cluster(3, data=folder, value_bytes_max=VALUE_BYTES_MAX) as running:
         place = ClusterBesidePlace(running)
         yield place
         place._alias_state.engine.close()
@@ -52,7 +52,7 @@ def records(
         yield Records(EmbeddedPlace(folder))
         forget_store(open_store(folder))
     elif request.param == "cluster":
-        with _cluster_with_leases(tmp_path_factory.mktemp("forms")) as place:
+        with _cluster(tmp_path_factory.mktemp("forms")) as place:
             yield Records(place)
     else:
         yield Records(long_lived(request.param))
@@ -74,7 +74,7 @@ def ways(records: Records) -> list[Way]:
     local = ways_of("local", make_cache(place), reading_forms)
     if place.nodes == 1:
         return local
-    return local + ways_of("lease", make_cache(place, consistency="lease"), reading_forms)
+    return local + ways_of("safe", make_cache(place, consistency="safe"), reading_forms)
 
 
 # ------------------------------------------------------------------------------------------------ the cache

@@ -6,7 +6,6 @@ from collections.abc import Callable
 
 import pytest
 
-from django_keyspace.node.raft import Role
 from tests.node.replicas import ELECTION_MS, Cluster, incr
 
 Make = Callable[..., Cluster]
@@ -49,17 +48,6 @@ def test_leader_wrongly_reported_dead_keeps_leading(cluster: Cluster) -> None:
         cluster.run(ELECTION_MS)
         assert leader.leads
         assert leader.runtime.raft.term == term
-
-
-def test_followers_wait_for_a_dead_leaders_lease(make_cluster: Make) -> None:
-    cluster = make_cluster(raft_lease_drift_max=0.1)
-    leader = cluster.start()
-    leader.write(incr())
-    leader.end()
-    report(cluster, leader.id)
-    cluster.run(ELECTION_MS * 0.8)
-    assert {node.runtime.raft.role for node in cluster if node.is_up} == {Role.FOLLOWER}
-    cluster.leader(leader)
 
 
 @pytest.mark.parametrize("who", ["nobody.1", "follower"])

@@ -221,7 +221,7 @@ async def test_new_members_are_dialled_and_former_ones_are_not(started: Any) -> 
         ({"secret": b"another secret, also long enough"}, "has a different secret"),
         ({"secret": None}, "the connecting node has none"),
         ({"store": (32, 1000)}, "must be equal on all nodes"),
-        ({"lease": (100_000, 400)}, "leases with a drift of 0.1 and an election timeout of 400 ms"),
+        ({"release": "0.18.0"}, "Upgrade all sites and nodes to 0.19.0 first"),
         ({"purpose": "party"}, "connections of the kind"),
     ],
 )

@@ -276,7 +276,7 @@ def test_data_moves_from_a_bundled_cluster_and_back(make: Make, tmp_path: Path) 
 @pytest.mark.exhaustive
 def test_a_node_of_the_previous_release_shares_the_log(make: Make, tmp_path: Path, founder: int) -> None:
     old, new = nodes = [make("old"), make("new")]
-    old.root = release_source("805460b", tmp_path / "release")
+    old.root = release_source("1b36d98", tmp_path / "release")
     leader, follower = start(nodes[founder]), start(nodes[1 - founder])
     for count in range(1, 5):
         assert await_found(lambda node=leader: ask(node, "node_status")["role"] == "leader" or None)

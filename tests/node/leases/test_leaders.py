@@ -9,7 +9,6 @@ import pytest
 
 from django_keyspace.exceptions import NoSpace, NotLeader
 from django_keyspace.node.leases.popularity import FIRST_READS
-from django_keyspace.node.raft import ADD, Change
 from django_keyspace.operations.leases import WAIT_MS
 from tests.node.leases.bench import question
 from tests.node.replicas import Cluster, put
@@ -17,11 +16,9 @@ from tests.node.replicas import Cluster, put
 
 @pytest.fixture
 def cluster(make_cluster: Callable[..., Cluster]) -> Cluster:
-    """Three members that know of each other that they have leases."""
+    """Three members with one cached value."""
     made = make_cluster()
     made.start().write(put(b"k", kept=False))
-    for node in made:
-        node.members_with_leases |= {other.id for other in made}
     return made
 
 
@@ -112,16 +109,9 @@ def test_rule_11_followers_grant_nothing(cluster: Cluster) -> None:
     assert [grant_of(follower) for follower in cluster.followers()] == [None, None]
 
 
-def test_rule_12_nothing_is_granted_while_a_member_may_take_over_without_waiting(cluster: Cluster) -> None:
-    leader = cluster.leader()
-    voter = cluster.followers()[0]
-    leader.members_with_leases.remove(voter.id)
-    assert grant_of(leader) is None
-    leader.members_with_leases.add(voter.id)
-    assert grant_of(leader) is not None
-    learner = cluster.add("n4")
-    cluster.change(Change(ADD, learner.id, '{"name": "n4", "address": "n4:1"}'))
-    assert grant_of(leader) is None
+def test_rule_12_a_leader_grants_while_a_member_is_down(cluster: Cluster) -> None:
+    cluster.followers()[0].end()
+    assert grant_of(cluster.leader()) is not None
 
 
 def test_rule_12_nothing_is_granted_during_a_handover(cluster: Cluster) -> None:

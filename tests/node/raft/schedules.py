@@ -1,9 +1,9 @@
 """Random schedules: one integer seed decides who ticks, what arrives, what is lost, who crashes and what clients ask.
 
 The checks are in :mod:`.cluster`; a schedule ends with a healed cluster that has to make progress. In half of the schedules
-there are leases, and time passes at all nodes alike, tick by tick, as the bound on clock drift demands; a paused node gets its
-missed ticks when it wakes, before anything else. In the other half clocks run as they like, and nobody notices a pause: safe
-reads and everything else must hold there too. In between, everything happens in any order.
+time passes at all nodes alike, tick by tick, and a paused node gets its missed ticks when it wakes, before anything else.
+In the other half clocks run as they like, and nobody notices a pause: safe reads and everything else must hold there too.
+In between, everything happens in any order.
 """
 
 from __future__ import annotations
@@ -38,7 +38,6 @@ class Schedule:
             "pre_vote": self.random.random() < 0.8,
             "append_entries_max": self.random.choice((1, 3, 100)),
             "inflight_messages_max": self.random.choice((1, 2, 8)),
-            "lease_drift_max": None if self.wild_clocks else 0.1,
             "snapshot_ticks": 20,
             **settings,
         }
@@ -269,7 +268,7 @@ class Schedule:
         name = self.some_leader()
         if name is None:
             return False
-        self.cluster.read(name, lease=self.random.random() < 0.5)
+        self.cluster.read(name)
         return True
 
     def transfer(self) -> bool:

@@ -212,8 +212,6 @@ def test_settings_are_checked() -> None:
     for name in ("append_bytes_max", "reads_max", "heartbeat_ticks"):
         with pytest.raises(InvalidConfig, match=name):
             Config(**{name: 0})
-    assert Config().lease_ticks == 0
-    assert Config(lease_drift_max=0.2, election_ticks=20).lease_ticks == 15
 
 
 def test_log_time_travels_with_votes_and_heartbeats() -> None:

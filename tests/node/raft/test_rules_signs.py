@@ -76,11 +76,10 @@ def test_rule_54_sign_of_another_term_or_leader_is_ignored() -> None:
         assert bench.raft.term == term
 
 
-def test_rule_55_signs_confirm_no_read_and_extend_no_lease() -> None:
-    bench = leader(lease_drift_max=0.1)
+def test_rule_55_signs_confirm_no_read() -> None:
+    bench = leader()
     bench.tick()
     bench.beat("n2", "n3")
-    assert bench.raft.lease is not None
     bench.raft.read_index()
     for _ in range(2 * ELECTION_TICKS):
         bench.tick()
@@ -88,4 +87,5 @@ def test_rule_55_signs_confirm_no_read_and_extend_no_lease() -> None:
         bench.raft.report_busy("n3", 1, "n1")
         bench.work()
     assert bench.role is Role.LEADER
-    assert (bench.reads, bench.raft.lease, bench.raft.successor()) == ({}, None, None)
+    assert (bench.reads, bench.raft.successor()) == ({}, None)
+    assert bench.raft.quorum_contact_ticks >= ELECTION_TICKS

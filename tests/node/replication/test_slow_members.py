@@ -122,8 +122,8 @@ def test_rule_23_a_joining_member_answers_no_read_before_it_has_the_data(make_cl
     new = cluster.add("n4")
     new.thread_us["applier"] = 500_000
     new.start()
-    refusals = [type(new.view(level)) for level in ("dirty", "session", "lease", "safe")]
-    assert refusals == [TooStale, TooStale, NotLeader, NotLeader]
+    refusals = [type(new.view(level)) for level in ("dirty", "session", "safe")]
+    assert refusals == [TooStale, TooStale, NotLeader]
     cluster.change(Change(ADD, new.id))
     if restarts:
         cluster.until(lambda: new.here(b"n") == b"1")

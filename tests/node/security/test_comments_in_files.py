@@ -39,11 +39,11 @@ def written(folder: Path, content: bytes) -> str:
 def test_a_comment_is_skipped(tmp_path: Path, comment: bytes, layout: bytes) -> None:
     secret = read_secret(written(tmp_path, layout % {b"comment": comment, b"secret": OLD}))
     assert greet(OLD, secret) and greet(secret, OLD)
-    assert all(OLD in accepted for accepted in secrets_of(secret))
+    assert secrets_of(secret) == (OLD,)
 
 
 def test_a_file_with_comments_can_hold_two_secrets() -> None:
-    both = b"# current\n%b\n# next\n%b" % (OLD, NEW)
+    both = check_secret(b"# current\n%b\n# next\n%b" % (OLD, NEW))
     assert greet(OLD, both) and greet(NEW, both)
 
 
@@ -60,15 +60,18 @@ def test_comments_alone_are_refused(tmp_path: Path, content: bytes) -> None:
     [
         b"#generated-password-0123456789",
         b"//" + b"x" * 62 + b"\n" + b"y" * 24,
-        b"# short\n" + OLD,
-        b"# Written by the deployment\nshort",
         OLD + b" # production",
         b"# " + Random(1).randbytes(64).replace(b"\n", b"") + b"!",
     ],
-    ids=range(6),
+    ids=range(4),
 )
-def test_whole_text_of_a_secret_is_still_the_preferred_secret(secret: bytes) -> None:
-    assert secrets_of(check_secret(secret))[0] == secret
+def test_a_secret_may_look_like_a_comment(secret: bytes) -> None:
+    assert secrets_of(check_secret(secret)) == (secret,)
+
+
+def test_comments_do_not_make_a_short_secret_long_enough() -> None:
+    with pytest.raises(ConfigurationError, match="has 5 bytes and must have 16"):
+        check_secret(b"# Written by the deployment\nshort")
 
 
 def test_sources_that_differ_only_in_comments_agree(tmp_path: Path) -> None:

@@ -53,7 +53,6 @@ def test_the_printed_command_repeats_every_shared_setting(tmp_path: Path, monkey
         "tls_peer_ca": files.ca,
         "databases": 3,
         "value_bytes_max": "2M",
-        "lease_drift_max": 0.1,
         "log": "etcd://127.0.0.1:1/shop",
         "shared_snapshots": tmp_path,
         "etcd_quota_bytes": "8G",

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -13,10 +12,8 @@ from django_keyspace.client.remote import remote_engine
 from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.testing import RunningCluster, running_cluster
 from django_keyspace.tools.cluster import comparison
-from tests.cluster.upgrading import restart
 from tests.management.conftest import Place, Ran, run
 from tests.node.replicas import put
-from tests.support.earlier_releases import release_source
 
 pytestmark = pytest.mark.node
 
@@ -110,13 +107,3 @@ def test_member_answers_only_for_itself(three_nodes: RunningCluster) -> None:
     other_id = three_nodes.ask("n2", "node_status")["member_id"]
     with pytest.raises(ConfigurationError, match="own address"):
         three_nodes.ask("n1", "compare_begin", other_id, b"marker")
-
-
-@pytest.mark.slow
-@pytest.mark.exhaustive
-def test_member_of_an_earlier_release_is_left_out(cluster: RunningCluster, tmp_path: Path) -> None:
-    old = cluster.followers()[0]
-    restart(cluster, old.node_id, release_source("1cfc27c", tmp_path))
-    ran = compare(cluster.location)
-    assert ran.code == 2
-    assert f"{old.node_id} was not compared: Node {old.node_id} runs an older release" in ran.out

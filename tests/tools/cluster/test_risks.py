@@ -65,13 +65,6 @@ def test_a_voter_that_differs(cluster: FakeCluster, word: str) -> None:
     assert f"differ in {word}" in risk["message"] and "on n1, n2; 1024" in risk["message"]
 
 
-def test_an_older_voter_is_compared_by_its_size_limit(cluster: FakeCluster) -> None:
-    del cluster.statuses["n3"]["shared_settings"]
-    assert risks() == []
-    cluster.statuses["n3"]["store"]["max_bytes"] = 2**23
-    assert "(8.0 MiB) on n3" in risks()[0]["message"]
-
-
 def test_a_learner_may_be_smaller_unlinked_or_down(cluster: FakeCluster) -> None:
     add(cluster, "n4", "learner", is_connected=False)
     cluster.statuses["n4"]["store"]["max_bytes"] = 2**23
@@ -287,7 +280,6 @@ def test_an_ending_ca_beside_its_renewal_counts_if_the_site_names_it(names_seria
     ("options", "runs_with", "syncs_on_request", "advice"),
     [
         ({"durability": "commit", "evictable": False}, "interval", True, None),
-        ({"durability": "commit", "evictable": False}, "interval", False, "From release 0.17.0"),
         ({"durability": "commit", "evictable": False}, "none", False, "Start the node with --durability commit"),
         ({"durability": "commit", "evictable": True}, "interval", True, "OPTIONS['evictable'] = False needs no flag"),
         ({"durability": "commit", "evictable": True}, "commit", False, None),

@@ -17,14 +17,12 @@ from django.core.cache import cache, caches
 
 from django_keyspace._platform import IS_WINDOWS, user_id
 from django_keyspace.client.remote import RemoteEngine
-from django_keyspace.exceptions import StorageError, UnknownOperation
+from django_keyspace.exceptions import StorageError
 from django_keyspace.protocol.addresses import parse_location
 from django_keyspace.store import Store, forget_store, open_store
 from django_keyspace.testing import RunningNode, running_cluster, running_node
 from django_keyspace.testing.cluster import _free_ports, await_found
-from django_keyspace.tools.cluster import node_reports
 from django_keyspace.tools.targets import target_from
-from django_keyspace.tools.transfer import backup as backup_module
 from django_keyspace.tools.transfer.backup import make_backup, source_of
 from tests.management.conftest import CLUSTER, Place, alias_at, run
 from tests.management.samples import MODELS, contents, fill
@@ -454,20 +452,6 @@ def test_files_restored_by_root_belong_to_the_folder_owner(backup: Path, tmp_pat
     assert run("keyspace_backup", "--location", tmp_path / "store", "--to", tmp_path / "mine" / "backup").error is None
     found = [path for path in (tmp_path / "mine").rglob("*") if path.stat().st_uid != 12345]
     assert not found
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("name", ["keyspace_backup", "keyspace_top", "keyspace_clients", "keyspace_slowlog"])
-def test_older_nodes_are_named(name: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    def refuse(*arguments: Any, **options: Any) -> None:
-        raise UnknownOperation("There is no such operation.")
-
-    monkeypatch.setattr(backup_module, "_ask", refuse)
-    monkeypatch.setattr(node_reports, "ask_node", refuse)
-    with running_node(node_id="old") as node:
-        words = ("--to", tmp_path / "b") if name == "keyspace_backup" else ()
-        ran = run(name, "--location", node.location, *words)
-    assert ran.error is not None and "Node old runs an older release" in ran.error
 
 
 @pytest.mark.slow
