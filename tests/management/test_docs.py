@@ -45,6 +45,7 @@ def templates() -> list[str]:
         *(PACKAGE / "tools").rglob("*.py"),
         PACKAGE / "protocol" / "frames.py",
         PACKAGE / "protocol" / "link.py",
+        PACKAGE / "protocol" / "releases.py",
     ]
     return [
         text
