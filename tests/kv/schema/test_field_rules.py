@@ -125,14 +125,14 @@ def test_a_model_that_was_empty_during_migrate_accepts_the_writes_of_old_workers
 
 
 @pytest.mark.parametrize(
-    ("field", "verdict"), [(site.Encrypted, "can keep running"), (site.LoadedPacked, "must be stopped")]
+    ("field", "verdict"), [(site.Encrypted, "stay as they are"), (site.LoadedPacked, "in a new form")]
 )
-def test_the_command_says_whether_old_workers_may_go_on(old_worker: Worker, field: type, verdict: str) -> None:
+def test_the_command_says_whether_values_change(old_worker: Worker, field: type, verdict: str) -> None:
     store_two(old_worker, site.Packed if field is site.LoadedPacked else field, "null")
     site.define(field, "null")
     assert verdict in run("--dry-run")
     assert verdict in run()
-    assert "0.18.0" not in run()
+    assert "custom fields" not in run()
 
 
 def test_later_writes_of_old_workers_are_refused_and_converted_once(old_worker: Worker) -> None:
