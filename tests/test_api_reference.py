@@ -263,8 +263,10 @@ def test_examples_of_models(path: str, store_folder: Path, settings: Any) -> Non
     aliases = enumerate(["default", "records", "archive"])
     settings.CACHES = {alias: our_cache(store_folder, database=number)["default"] for number, alias in aliases}
     namespace = {"__name__": "shop.models"}
-    model, objects = next(blocks(read("docs/start/models.md"))), next(blocks(described("kv.QuerySet")))
-    for example in (model.text, objects.text, MODEL_EXAMPLES[path]):
+    imports = "from django.db import models\nfrom django_keyspace import kv"
+    (model,) = (block for block in blocks(read("docs/start/models.md")) if "class Visit(" in block.text)
+    objects = next(blocks(described("kv.QuerySet")))
+    for example in (imports, model.text, objects.text, MODEL_EXAMPLES[path]):
         run_example(example, namespace)
 
 

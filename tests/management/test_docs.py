@@ -130,7 +130,7 @@ def test_flags() -> None:
     pages = [page for folder in folders for page in folder.glob("*.md") if page.stem not in WITH_FOREIGN_FLAGS]
     pages += [ROOT / "docs" / "howto" / "redis-clients.md", ROOT / "docs" / "howto" / "leave.md"]
     pages += [ROOT / "docs" / "howto" / "switch.md", ROOT / "docs" / "start" / "models.md"]
-    pages.append(ROOT / "docs" / "reference" / "backup-rules.md")
+    pages += [ROOT / "docs" / "howto" / "change-models.md", ROOT / "docs" / "reference" / "backup-rules.md"]
     text = "".join(page.read_text(encoding="utf-8") for page in pages)
     other_programs = r"(?:scripts/\w+|benchmarks/\w+\.py|kubectl|useradd|chown|systemctl|gunicorn) [^`\n]*"
     text = re.sub(other_programs, "", text)

@@ -64,7 +64,8 @@ def test_the_commands_of_the_page_move_all_models(tmp_path: Path) -> None:
     site.write("shop/models.py", models.replace('"records"', '"default"  # before the move'))
     site.shell("Player.objects.create(name='ada')")
     site.write("shop/models.py", models)
-    (commands,) = (block.text for block in blocks(read("docs/start/models.md")) if "objects.jsonl" in block.text)
+    page = read("docs/howto/change-models.md")
+    (commands,) = (block.text for block in blocks(page) if "objects.jsonl" in block.text)
     for line in commands.splitlines():
         site.python(*line.split()[1:])
     assert site.shell("print(Player.objects.get().name)") == "ada"
