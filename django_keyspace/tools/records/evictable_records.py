@@ -49,8 +49,7 @@ class EvictableRecords:
         """Find the alias's key prefix, and those of the evictable aliases that share its database."""
         self._database = Database(target.engine.execute, target.database)
         self._prefix = site_prefix(alias)
-        aliases_in_database = [name for name, database in target.aliases().items() if database == target.database]
-        evictable_prefixes = {name: site_prefix(name) for name in aliases_in_database if alias_config(name).evictable}
+        evictable_prefixes = _evictable_prefixes(target)
         # An evictable alias may have its keys among those of this alias, under a longer prefix.
         self._exempt_prefixes = tuple(
             prefix for prefix in evictable_prefixes.values() if prefix.startswith(self._prefix)
@@ -132,3 +131,25 @@ class EvictableRecords:
         calls = [make_durable_call(self._database.number, key, record) for key, record in rows]
         results = write_all(self._database.execute, calls, advance)
         return {key for (key, _), (is_swapped, _) in zip(rows, results, strict=True) if not is_swapped}
+
+
+class EvictableClientKeys(EvictableRecords):
+    """The evictable records of Redis clients in the database of a cache: those outside the prefix of every cache there.
+
+    Attributes:
+        evictable_alias: a cache whose keys have no known prefix, so that they cannot be told from the clients' keys.
+    """
+
+    def __init__(self, target: Target) -> None:
+        prefixes = _evictable_prefixes(target)
+        self._database = Database(target.engine.execute, target.database)
+        self._prefix = b""
+        self._exempt_prefixes = tuple(prefixes.values())
+        self._has_exempt_records = True
+        self.evictable_alias = next((name for name, prefix in prefixes.items() if not prefix), None)
+
+
+def _evictable_prefixes(target: Target) -> dict[str, bytes]:
+    """Return the key prefix of each evictable alias in the target's database."""
+    aliases = [name for name, database in target.aliases().items() if database == target.database]
+    return {name: site_prefix(name) for name in aliases if alias_config(name).evictable}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
@@ -26,6 +27,7 @@ from django_keyspace.exceptions import (
     NoSpace,
     ProtocolError,
     StorageError,
+    TooStale,
 )
 from django_keyspace.node.server.backup_copies import CRC_BYTES, copy_store
 from django_keyspace.operations import safe_read
@@ -47,6 +49,7 @@ ATTEMPTS_MAX: Final = 5
 """A store cancels a copy when it needs exclusive access, for example to grow its map."""
 PIECE_TIMEOUT_MS: Final = 30_000
 CATCH_UP_TIMEOUT_MS: Final = 60_000
+_CATCH_UP_PAUSE_S: Final = 0.1
 ALONE: Final = "alone"
 
 
@@ -199,10 +202,21 @@ def _choose_node(replies: Answers, member: str | None) -> Answer:
 def _await_index(nodes: NodeGroup, node: Answer, index: int) -> None:
     """Wait until a node has applied the log up to an index, by sending it a read that must see that index.
 
-    The read raises its error if the node has not caught up within ``CATCH_UP_TIMEOUT_MS``.
+    Raises :class:`TooStale` if the node has not caught up within ``CATCH_UP_TIMEOUT_MS``.
     """
     call = ("at", "session", index, None, ("exists", 0, b"backup"))
-    ask_node(node.endpoint, nodes.security, *call, timeout_ms=CATCH_UP_TIMEOUT_MS)
+    deadline_at_s = steady_s() + CATCH_UP_TIMEOUT_MS / 1000
+    while True:
+        try:
+            ask_node(node.endpoint, nodes.security, *call, timeout_ms=CATCH_UP_TIMEOUT_MS)
+            return
+        except TooStale as error:  # a node lets a read wait only briefly, since a site's client would ask another
+            if steady_s() >= deadline_at_s:
+                raise TooStale(
+                    f"Node {node.name} has not caught up with its cluster in {CATCH_UP_TIMEOUT_MS / 1000:g} seconds. "
+                    "Back up another member with --node."
+                ) from error
+        time.sleep(_CATCH_UP_PAUSE_S)
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,6 +10,8 @@ import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
+from django.core.management.base import CommandError
+
 from django_keyspace.backend import DjangoRedisCache
 from django_keyspace.backend.aliases import alias_config, keyspace_cache
 from django_keyspace.backend.values.codec import signing_key_index
@@ -131,6 +133,29 @@ def records_at_risk(source: Target, target: Target, plan: CopyPlan) -> int:
     for number in destinations:
         require_database(target.name, number, len(target_counts))
     return sum(target_counts[number] for number in destinations)
+
+
+def require_no_leftovers(source: Target, target: Target, plan: CopyPlan) -> None:
+    """Raise :class:`CommandError` if a durable alias would move into a database with the records of an earlier move.
+
+    A copy deletes nothing, so whatever the site has deleted since would return. A target that an alias uses is no
+    leftover: a copy into it is a merge on purpose.
+    """
+    if plan.prefix or plan.keeps_existing:
+        return
+    target_counts = dict(enumerate(target.record_counts()))
+    databases_in_use = target.aliases().values()
+    for alias, database in source.aliases().items():
+        destination = plan.destination(database)
+        if database not in plan.databases or destination in databases_in_use or alias_config(alias).evictable:
+            continue
+        if leftovers := target_counts.get(destination):
+            remedy = "Move that folder aside" if target.store else "Replace them with keyspace_restore --replace"
+            raise CommandError(
+                f"{target.name} already has {counted(leftovers, 'record')} in database {destination}, so what the alias "
+                f"{alias!r} has deleted could come back. Nothing was copied. {remedy}, or choose an empty target. "
+                "To add only the missing records, use --keep-existing."
+            )
 
 
 def label(database: int, aliases: Mapping[str, int]) -> str:

@@ -61,6 +61,8 @@ def ids() -> list[str | None]:
 def test_aliases_with_the_same_keys_are_warned(settings: Any, other: dict[str, Any], is_warned: bool) -> None:
     settings.CACHES = {"default": entry(NODE), "other": other}
     assert ids() == ["keyspace.W014"] * is_warned
+    is_error = any(message.is_serious() for message in check_aliases())
+    assert is_error == (is_warned and "evictable" in other["OPTIONS"])
 
 
 @pytest.mark.parametrize("database", [0, 1])

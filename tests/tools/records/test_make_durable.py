@@ -79,6 +79,22 @@ def test_old_keys_of_a_redis_client(tmp_path: Path, settings: Any) -> None:
     assert cache.status()["kept_records_by_database"][0] == 1 and cache.client.get_client().get("invoice") == b"1"
 
 
+@pytest.mark.parametrize("prefix", ["", "shop"])
+def test_a_django_redis_cache_converts_only_the_keys_of_its_client(prefix: str, tmp_path: Path, settings: Any) -> None:
+    entry = {"BACKEND": "django_keyspace.backend.DjangoRedisCache", "LOCATION": str(tmp_path), "KEY_PREFIX": prefix}
+    pages = alias_at(tmp_path, evictable=True) | {"KEY_PREFIX": "pages"}
+    use(settings, entry | {"OPTIONS": {"evictable": True}}).client.get_client().rpush("queue", "job")
+    cache = use(settings, entry, pages=pages)
+    cache.set("prices", {"pear": 3}, None)
+    caches["pages"].set("page", 1)
+    assert make_durable().out == "1 record made durable.\n"
+    cache.clear()
+    assert (cache.get("prices"), caches["pages"].get("page")) == (None, None)
+    assert cache.client.get_client().llen("queue") == 1
+    use(settings, entry, pages=pages | {"KEY_FUNCTION": lambda key, prefix, version: key})
+    assert "'pages' is evictable and makes its own keys" in str(make_durable().error)
+
+
 @pytest.mark.parametrize("prefix", ["", "pages"])
 def test_a_cache_in_the_same_database_is_left_alone(prefix: str, tmp_path: Path, settings: Any) -> None:
     use(settings, alias_at(tmp_path), pages=alias_at(tmp_path, evictable=True) | {"KEY_PREFIX": prefix})

@@ -23,6 +23,7 @@ from django_keyspace.store import Store, forget_store, open_store
 from django_keyspace.testing import RunningNode, running_cluster, running_node
 from django_keyspace.testing.cluster import _free_ports, await_found
 from django_keyspace.tools.targets import target_from
+from django_keyspace.tools.transfer import backup as backup_module
 from django_keyspace.tools.transfer.backup import make_backup, source_of
 from tests.management.conftest import CLUSTER, Place, alias_at, run
 from tests.management.samples import MODELS, contents, fill
@@ -180,6 +181,27 @@ def test_backup_from_each_member(request: pytest.FixtureRequest, tmp_path: Path)
     assert ran.json["read_from"] != leader, "a follower has the time"
     ran = run("keyspace_backup", "--location", cluster.location, "--node", "n9", "--to", tmp_path / "b")
     assert ran.error is not None and "n1, n2, n3" in ran.error
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("limit_ms", [60_000, 0])
+def test_a_backup_waits_for_a_follower_that_is_behind(
+    limit_ms: int, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    cluster = request.getfixturevalue("three_nodes")
+    ask_node = backup_module.ask_node
+    missing_entries = [10**6, 10**6, 0]
+
+    def ask_for_a_later_entry(
+        endpoint: Any, security: Any, at: str, level: str, index: int, *rest: Any, **_: Any
+    ) -> Any:
+        return ask_node(endpoint, security, at, level, index + missing_entries.pop(0), *rest, timeout_ms=20_000)
+
+    monkeypatch.setattr(backup_module, "ask_node", ask_for_a_later_entry)
+    monkeypatch.setattr(backup_module, "CATCH_UP_TIMEOUT_MS", limit_ms)
+    ran = run("keyspace_backup", "--location", cluster.location, "--to", tmp_path / "b")
+    assert (tmp_path / "b").exists() == bool(limit_ms), ran.error
+    assert limit_ms or "has not caught up" in str(ran.error)
 
 
 # --- Damaged files and non-empty folders ----------------------------------------------------------------------------------
