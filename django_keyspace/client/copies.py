@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Final
 
 from django_keyspace._platform import boot_ns, real_time_ns
@@ -17,6 +18,7 @@ from django_keyspace.client.copy_memory import Copy, CopyMemory, CopyTable
 from django_keyspace.operations.leases import LEASE_MS, WAIT_MS, Grant, Question, Uses
 from django_keyspace.protocol.frames import LEASE_EXTRA
 from django_keyspace.store.records.record import deadline_of
+from django_keyspace.store.records.tag_records import Copied, is_tagged
 
 _MS: Final = 1_000_000
 RENEWAL_NS: Final = LEASE_MS * _MS // 8
@@ -55,7 +57,8 @@ class Copies:
         wall_ns: the wall clock. A host that freezes its sites between requests may correct only this one.
 
     Attributes:
-        hits: the reads from memory that count in the hit ratio, and are not reported yet. The caller adds to it.
+        hits: the reads from memory that count in the hit ratio, and are not reported yet. The caller adds to it,
+            except for tagged values.
     """
 
     def __init__(
@@ -72,7 +75,7 @@ class Copies:
         self._epoch = _Epoch(0)
         self._reads_by_key: dict[bytes, int] = {}
         self._next_renewal_ns = self._next_report_ns = 0
-        self.hits = 0
+        self.hits = self._misses = 0
 
     def get(self, key: bytes) -> bytes | None:
         """Return a key's current record, or None if the node has to be asked. Fast path: :meth:`get_many` for one key."""
@@ -139,10 +142,20 @@ class Copies:
         self._next_report_ns = now_ns + REPORT_INTERVAL_NS
         # Each is taken and reset in one statement, because other threads keep counting.
         hits, self.hits = self.hits, 0
+        misses, self._misses = self._misses, 0
         counted, self._reads_by_key = self._reads_by_key, {}
         reads_by_key = counted.copy()  # another thread may still add one
         self._memory.note_uses(self._epoch, reads_by_key)
-        return hits, list(reads_by_key), list(reads_by_key.values())
+        uses = hits, list(reads_by_key), list(reads_by_key.values())
+        return (*uses, misses) if misses else uses
+
+    def _count_tagged_read(self, key: bytes, is_hit: bool) -> None:
+        if is_hit:
+            self.hits += 1
+        else:
+            self._misses += 1
+        # The read of its tag records may have reported the key already, and a report needs at least one.
+        self._reads_by_key.setdefault(key, 0)
 
     def apply(
         self, asked: Asked, grant: Grant, keys: Sequence[bytes] = (), records: Sequence[bytes | None] = ()
@@ -172,7 +185,7 @@ class Copies:
             for index in marked_indexes:
                 key = keys[index]
                 if key not in copies and (record := records[index]):
-                    self._memory.offer(epoch, key, _copy_of(record))
+                    self._memory.offer(epoch, key, self._copy_of(key, record))
             epoch.position = position
             ends_ns = asked_ns + LEASE_MS * _MS
             if ends_ns > epoch.lease[0]:
@@ -188,8 +201,11 @@ class Copies:
         self._memory.forget(former)
         return epoch
 
-
-def _copy_of(record: bytes) -> Copy:
-    """Return the copy of a record. It is plain bytes, so that each read checks the tags of a tagged value (rule 19)."""
-    (deadline_ms,) = deadline_of(record)
-    return bytes(record), deadline_ms or _NO_DEADLINE
+    def _copy_of(self, key: bytes, record: bytes) -> Copy:
+        """Return the copy of a record. It is never ``Current``, so that each read checks the tags of a tagged value (rule 19)."""
+        (deadline_ms,) = deadline_of(record)
+        if not is_tagged(record):
+            return bytes(record), deadline_ms or _NO_DEADLINE
+        copied = Copied(record)
+        copied.count_read = partial(self._count_tagged_read, key)
+        return copied, deadline_ms or _NO_DEADLINE

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from operator import countOf
 from typing import Any, Final
 
 from django_keyspace.client import consistency
@@ -12,7 +13,7 @@ from django_keyspace.client.remote import RemoteEngine
 from django_keyspace.operations import UNCHANGED, WRITES
 from django_keyspace.operations.provisional import LOOKUPS
 from django_keyspace.protocol.link import NameWithExtra
-from django_keyspace.store.records.tag_records import CHECK_TAGS, RESERVED_PREFIX
+from django_keyspace.store.records.tag_records import CHECK_TAGS, RESERVED_PREFIX, Copied
 
 _SLOTS: Final = 65_521
 """An engine remembers, by the hash of their first key, whether so many reads have found their records.
@@ -121,14 +122,15 @@ class LeasedEngine:
             result = copies.get(key_or_keys)
             if result is None:
                 return None
-            copies.hits += 1
+            if type(result) is not Copied:
+                copies.hits += 1
         else:
             result = copies.get_many(key_or_keys)
             if result is None:
                 return None
             # As on the node, the package's own reads of tag records do not count.
             if not key_or_keys[-1].startswith(RESERVED_PREFIX):
-                copies.hits += len(result)
+                copies.hits += len(result) - countOf(map(type, result), Copied)
         if consistency.current_session() is not None:
             self._tell_session()
         return result

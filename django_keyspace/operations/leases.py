@@ -18,8 +18,11 @@ WAIT_MS: Final = 24
 MARKS_MAX: Final = 10_000
 """The most records that a node marks."""
 
-Uses = tuple[int, Sequence[bytes], Sequence[int]]
-"""The reads that a client has answered from memory: the number of hits, the keys, and how often each was read."""
+Uses = tuple[int, Sequence[bytes], Sequence[int]] | tuple[int, Sequence[bytes], Sequence[int], int]
+"""The reads that a client has answered from memory: the number of hits, the keys, and how often each was read.
+
+The number of reads of invalidated values follows, unless it is 0. A node of 0.19.0 ignores a question that has it.
+"""
 
 Question = tuple[str, int, int, int, bool, Uses | None]
 """The extra's name, the database, the client's epoch and position, whether it wants its lease renewed, and its uses.

@@ -89,17 +89,27 @@ def _made_by_migrations(records: Records, from_fixtures: Records, saved: Records
         if key.startswith(_COUNTERS):
             # Keep a counter only if it was saved before, or if a migration has moved it.
             return key in saved or record != from_fixtures.get(key)
-        if key.startswith(_INDEX_ENTRIES):
-            # An index entry goes with its object, so build that object's key. A key is a letter for its kind, the
-            # model's prefix and a null byte, and the rest. The entry's payload is the rest of the object's key.
-            model_prefix = key[1 : key.index(b"\0") + 1]
-            key = _OBJECT + model_prefix + payload_of(record)
-        return key not in fixture_keys
+        return owner_key(key, record) not in fixture_keys
 
     from_migrations = {key: record for key, record in records.items() if is_from_migration(key, record)}
-    if all(key.startswith(_SCHEMA) for key in from_migrations):  # schema records alone must not create the table
+    if all(map(is_schema_key, from_migrations)):  # schema records alone must not create the table
         return {}
     return from_migrations
+
+
+def owner_key(key: bytes, record: bytes) -> bytes:
+    """Return the key of the object that an index entry belongs to. Any other record of a model belongs to itself."""
+    if not key.startswith(_INDEX_ENTRIES):
+        return key
+    # A key is a letter for its kind, the model's prefix and a null byte, and the rest. The entry's payload is the rest of
+    # the object's key.
+    model_prefix = key[1 : key.index(b"\0") + 1]
+    return _OBJECT + model_prefix + payload_of(record)
+
+
+def is_schema_key(key: bytes) -> bool:
+    """Return whether a record of a model describes its fields or indexes."""
+    return key.startswith(_SCHEMA)
 
 
 def _merge_dumps(saved: Dump, from_fixtures: Dump) -> Dump:

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import math
 import os
+import subprocess
 import sys
 import threading
 import time
@@ -425,13 +426,31 @@ def test_a_dropped_lock_is_not_renewed(cache: KeyspaceCache) -> None:
     await_condition(lambda: renewal() is None)
 
 
+FORKING_HOLDER = """
+import os, queue, sys
+
+if sys.argv[1] == "uwsgi":  # it forks without calling Python's hooks
+    os.register_at_fork = lambda **hooks: None
+from django_keyspace.backend.writes import lock_renewal
+
+lock_renewal._TICK_S = 0.01
+renewed = queue.SimpleQueue()
+inherited = lock_renewal.Renewal(lambda: renewed.put("parent") or True, 0)
+if os.fork() == 0:
+    renewed = queue.SimpleQueue()
+    own = lock_renewal.Renewal(lambda: renewed.put("child") or True, 0)
+    print(*{renewed.get(timeout=20) for _ in range(5)}, flush=True)
+    os._exit(0)
+os.wait()
+"""
+
+
+@pytest.mark.slow
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
-@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
-def test_a_forked_child_renews_none_of_its_parents_locks(store_folder: Path) -> None:
-    with KeyspaceCache(str(store_folder), {}).lock("job"):
-        if (pid := os.fork()) == 0:
-            os._exit(len(lock_renewal._watcher._renewals))
-        assert os.waitpid(pid, 0) == (pid, 0) and lock_renewal._watcher._renewals
+@pytest.mark.parametrize("forker", ["python", "uwsgi"])
+def test_a_forked_child_renews_only_its_own_locks(forker: str) -> None:
+    done = subprocess.run([sys.executable, "-c", FORKING_HOLDER, forker], capture_output=True, text=True)
+    assert done.stdout == "child\n", done.stderr
 
 
 def test_one_thread_waits_for_another(cache: KeyspaceCache) -> None:

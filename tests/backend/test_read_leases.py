@@ -12,6 +12,7 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -25,7 +26,7 @@ from django_keyspace.backend.values.read_cache import shared_read_cache
 from django_keyspace.client import copies
 from django_keyspace.client.leased_engine import LeasedEngine
 from django_keyspace.client.witnesses import Witnesses
-from django_keyspace.exceptions import ForeignStore, KeyspaceError
+from django_keyspace.exceptions import ForeignStore, KeyspaceError, NoSpace
 from django_keyspace.store import forget_store, open_store
 from django_keyspace.testing import running_cluster, running_node
 from django_keyspace.tools.targets import target_from
@@ -174,6 +175,53 @@ def test_a_tagged_value_comes_from_memory_until_its_tag_is_invalidated(location:
     assert cache.get("k") is None
 
 
+@pytest.mark.parametrize("read", ["get", "get_many"])
+def test_an_invalidated_copy_counts_as_a_miss(location: str, read: str) -> None:
+    def hits_and_misses_of_reads() -> tuple[int, int]:
+        before = cache.status()
+        for _ in range(50):
+            getattr(cache, read)("k")
+        after = cache.status()
+        return after["hits"] - before["hits"], after["misses"] - before["misses"]
+
+    cache, other = connect(location)
+    other.set("k", 1, tags=["a"])
+    make_popular(cache, lambda: getattr(cache, read)("k"))
+    assert hits_and_misses_of_reads() == (50, 0)
+    other.invalidate_tags("a")
+    assert hits_and_misses_of_reads() == (0, 50)
+
+
+async def start_waiting_write(location: str) -> tuple[KeyspaceCache, asyncio.Task[Any]]:
+    """Start a write of a popular key. Returns its cache, and its task once it is sent."""
+    cache, _ = connect(location)
+    await cache.aset("k", "old")
+    make_popular(cache, lambda: cache.get("k"))
+    write = asyncio.create_task(cache.aset("k", "new"))
+    await asyncio.sleep(0.001)
+    return cache, write
+
+
+async def test_an_async_lock_passes_a_write_that_waits_for_leases(location: str) -> None:
+    async with asyncio.timeout(30):
+        has_passed = False
+        while not has_passed:  # on a busy machine, the wait may end first
+            cache, write = await start_waiting_write(location)
+            async with cache.lock("sale") as lock:
+                await lock.aextend()
+            has_passed = not write.done()
+            await write
+
+
+async def test_the_release_of_a_lock_does_not_pass_a_cancelled_write(location: str) -> None:
+    for _ in range(3):
+        cache, write = await start_waiting_write(location)
+        async with cache.lock("sale"):
+            write.cancel()
+            await asyncio.wait([write])
+        assert await cache.aget("k") == "new"
+
+
 def test_a_copy_expires_with_its_record(location: str) -> None:
     cache, other = connect(location)
     other.set("k", 1, 0.5)
@@ -300,6 +348,22 @@ def test_popular_keys_are_not_evicted(monkeypatch: pytest.MonkeyPatch) -> None:
             cache.get_many(popular)
             other.set_many({f"{turn}:{number}": os.urandom(5000) for number in range(8)})
         assert len(other.get_many(popular)) == 10 > len(other.get_many(idle))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("running", [running_node, partial(running_cluster, 1)], ids=["node", "cluster"])
+def test_durable_records_displace_popular_values(running: Any) -> None:
+    with running(max_bytes=2**22) as nodes:
+        cache, other = connect(nodes.location)
+        durable, _ = connect(nodes.location, evictable=False)
+        keys = [f"page{number}" for number in range(100)]
+        other.set_many({key: os.urandom(2100) for key in keys})
+        make_popular(cache, lambda: cache.get_many(keys))
+        with pytest.raises(NoSpace, match="No evictable records"):
+            for turn in itertools.count():
+                durable.set_many({f"{turn}:{number}": os.urandom(900) for number in range(20)})
+                cache.get_many(keys)
+        assert other.get_many(keys) == {}
 
 
 def test_a_restart_revokes_all_copies() -> None:

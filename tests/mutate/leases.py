@@ -61,7 +61,7 @@ def forget_unused_marks(original: Any) -> Any:
 def inherit_no_leases(original: Any) -> Any:
     def begin_epoch(grantor: Any) -> None:
         original(grantor)
-        grantor._inherited_leases_end_ms = 0
+        grantor._all_writes_wait_until_ms = 0
 
     return begin_epoch
 
@@ -123,7 +123,7 @@ def ignore_the_horizon(original: Any) -> Any:
 
 
 def keep_the_records_type(original: Any) -> Any:
-    return lambda record: (record, original(record)[1])
+    return lambda copies, key, record: (record, original(copies, key, record)[1])
 
 
 TABLE = [
@@ -284,7 +284,7 @@ TABLE = [
     RuntimeMutation(
         "copies-skip-tags",
         "keeps a copy as if its tags were checked (rule 19)",
-        "client.copies._copy_of",
+        f"{COPIES}._copy_of",
         keep_the_records_type,
         of_client("19_a_copy_does_not_claim_that_its_tags_were_checked"),
     ),

@@ -192,3 +192,101 @@ class Plain(unittest.TestCase):
 """,
     )
     assert "Ran 2 tests" in site.python("-m", "unittest", "test_rule")
+
+
+FLUSHING_TESTS = """
+from unittest import skip
+
+from django.contrib.auth.models import Group
+from django.core.cache import cache, caches
+from django.db import IntegrityError, models
+from django.dispatch import receiver
+from django.test import TransactionTestCase
+from django_keyspace import kv, tags
+
+tags.track("auth")
+
+class Team(kv.Model):
+    name = models.TextField(db_index=True)
+    code = models.IntegerField(unique=True, null=True)
+    size = models.IntegerField(default=0)
+
+    class Meta:
+        app_label, using = "shop", "records"
+
+@receiver(models.signals.post_save, sender=Group)
+def add_team(instance, **details):
+    Team.objects.create(name=instance.name)
+    caches["records"].incr("loaded", default=0)
+
+def group_count():
+    return cache.get_or_set("groups", Group.objects.count)
+
+class Loaded(TransactionTestCase):
+    fixtures = ["groups.json"]
+
+    @classmethod
+    def setUpClass(cls):
+        super().setUpClass()
+        Team.objects.create(name="own", code=1)
+
+    @skip("it flushes nothing")
+    def test_0(self):
+        pass
+
+    def test_1(self):
+        self.assertEqual(sorted(Team.objects.values_list("name", flat=True)), ["own", "staff"])
+        self.assertEqual((Team.objects.filter(name="staff").count(), caches["records"].get("loaded")), (1, 1))
+        self.assertRaises(IntegrityError, Team.objects.create, name="twin", code=1)
+
+    test_2 = test_3 = test_1
+
+class Rewritten(TransactionTestCase):
+    fixtures = ["groups.json"]
+
+    @classmethod
+    def setUpClass(cls):
+        super().setUpClass()
+        Team.objects.update(size=7)
+
+    def test_1(self):
+        self.assertIn(7, [team.size for team in Team.objects.filter(name="staff")])
+
+    test_2 = test_1
+
+class Computed(TransactionTestCase):
+    @classmethod
+    def setUpClass(cls):
+        super().setUpClass()
+        Group.objects.create(name="early")
+        group_count()
+
+    def test_1(self):
+        self.assertEqual(group_count(), Group.objects.count())
+
+    test_2 = test_1
+"""
+FLUSHING_FUNCTIONS = """
+import pytest
+from django.contrib.auth.models import Group
+from test_flushing import group_count
+
+@pytest.fixture(scope="module")
+def computed(django_db_setup, django_db_blocker):
+    with django_db_blocker.unblock():
+        Group.objects.create(name="early")
+        group_count()
+
+@pytest.mark.parametrize("count", [1, 0])
+def test_count(computed, transactional_db, count):
+    assert group_count() == count
+"""
+
+
+def test_a_flush_of_the_tables_takes_along_what_came_from_their_rows(tmp_path: Path) -> None:
+    site = Site(tmp_path, has_model=False)
+    site.write("groups.json", '[{"model": "auth.group", "pk": 1, "fields": {"name": "staff"}}]')
+    site.write("test_flushing.py", FLUSHING_TESTS)
+    site.write("test_functions.py", FLUSHING_FUNCTIONS)
+    assert "Ran 8 tests" in site.manage("test", "test_flushing")
+    assert "9 passed" in site.pytest("test_flushing.py", "test_functions.py")

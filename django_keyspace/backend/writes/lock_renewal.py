@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import Final
 from weakref import ref
 
-from django_keyspace._platform import register_at_fork, steady_s
+from django_keyspace._platform import steady_s
 from django_keyspace._platform.threads import DaemonThread
 from django_keyspace.exceptions import KeyspaceError
 
@@ -35,7 +35,8 @@ class Renewal:
         self._due_s = steady_s() + self._interval_s
         self._sender_pid: int | None = None
         self._is_stopped = False
-        _watcher.add(self)
+        self._watcher = _watcher_of_this_process()
+        self._watcher.add(self)
 
     @property
     def is_sending(self) -> bool:
@@ -45,7 +46,7 @@ class Renewal:
     def stop(self) -> None:
         """Let the lease expire."""
         self._is_stopped = True
-        _watcher.discard(self)
+        self._watcher.discard(self)
 
     def send_if_due(self) -> None:
         """Start a renewal if it is time. It gets its own thread, so that a slow store does not delay the locks of others."""
@@ -73,10 +74,7 @@ class _Watcher:
     """The renewals of this process, and the thread that sends those that are due."""
 
     def __init__(self) -> None:
-        self.reset()
-
-    def reset(self) -> None:
-        """Start without renewals. A forked child must not keep its parent's locks alive."""
+        self._pid = os.getpid()
         self._renewals: set[ref[Renewal]] = set()
         self._mutex = threading.RLock()  # a signal handler may acquire a lock, too
         self._is_running = False
@@ -95,6 +93,8 @@ class _Watcher:
         never_set = threading.Event()  # tests often replace time.sleep
         while True:
             never_set.wait(_TICK_S)
+            if self._pid != os.getpid():  # a greenlet survives a fork, but a child must not renew its parent's locks
+                return
             with self._mutex:
                 if not self._renewals:
                     self._is_running = False
@@ -108,5 +108,10 @@ class _Watcher:
                 renewal.send_if_due()
 
 
-_watcher: Final = _Watcher()
-register_at_fork(after_in_child=_watcher.reset)
+_watchers: Final[dict[int, _Watcher]] = {}
+
+
+def _watcher_of_this_process() -> _Watcher:
+    """A forked child gets its own, since it lacks the parent's thread. uWSGI forks without calling Python's hooks."""
+    pid = os.getpid()
+    return _watchers.get(pid) or _watchers.setdefault(pid, _Watcher())

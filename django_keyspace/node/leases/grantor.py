@@ -71,19 +71,30 @@ class Grantor:
         self._jobs = Jobs()
         self._last_write = 0
         self._unfinished_writes: dict[int, int] = {}  # the number of each, by its identity, oldest first
-        self._inherited_leases_end_ms = 0
+        self._all_writes_wait_until_ms = 0
         self._next_aging_ms = 0
+        self._needs_room = False
 
     def begin_epoch(self) -> None:
         """Start without marks, and make writes wait for the leases of any earlier leader or run (rule 10)."""
         self._by_database = {}
         self._mark_count = self._marked_bytes = 0
-        self._inherited_leases_end_ms = self._now_ms() + WAIT_MS + _ROUNDING_MS
+        self._all_writes_wait_until_ms = self._now_ms() + WAIT_MS + _ROUNDING_MS
 
     def may_be_copied(self, database: int, key: bytes) -> bool:
         """Return whether eviction must pass over a record (rule 7). Any thread may call this."""
         marks = self._by_database.get(database)
-        return marks is not None and (key in marks.by_key or key in marks.leased_until_ms)
+        if marks is None:
+            return False
+        if key in marks.by_key:
+            return True
+        # Only a write to the same database forgets an ended lease, but any write may need the room.
+        until_ms = marks.leased_until_ms.get(key)
+        return until_ms is not None and until_ms > self._now_ms()
+
+    def ask_for_room(self) -> None:
+        """Make the next write revoke all marks, since the store has nothing else to evict (rule 7). Any thread may call this."""
+        self._needs_room = True
 
     # --- Reads --------------------------------------------------------------------------------------------------------
 
@@ -221,17 +232,19 @@ class Grantor:
         Returns:
             The time before which the write must not enter the log, or 0 if it need not wait.
         """
-        if not self._by_database and not self._inherited_leases_end_ms:
+        if self._needs_room:
+            self._make_room()
+        if not self._by_database and not self._all_writes_wait_until_ms:
             return 0  # Fast path: no client asks for leases.
-        if len(calls) == 1 and not self._inherited_leases_end_ms and self._writes_one_unread_key(calls[0]):
+        if len(calls) == 1 and not self._all_writes_wait_until_ms and self._writes_one_unread_key(calls[0]):
             self._jobs.count_write(writer)
             return 0
         now_ms = self._now_ms()
         if now_ms >= self._next_aging_ms:
             self._age(now_ms)
-        if now_ms >= self._inherited_leases_end_ms:
-            self._inherited_leases_end_ms = 0
-        ready_ms = self._inherited_leases_end_ms
+        if now_ms >= self._all_writes_wait_until_ms:
+            self._all_writes_wait_until_ms = 0
+        ready_ms = self._all_writes_wait_until_ms
         has_revoked = False
         for call in calls:
             if call[0] in ("batch", "once") and (entry_limit := entry_limit_of(call)):
@@ -252,6 +265,15 @@ class Grantor:
         else:
             self._jobs.count_write(writer)
         return ready_ms
+
+    def _make_room(self) -> None:
+        """Revoke all marks, and make all writes wait until eviction may take their records."""
+        self._needs_room = False
+        now_ms = self._now_ms()
+        for marks in self._by_database.values():
+            # They count as rewritten, or a few reads would mark them again during the wait.
+            self._revoke_keys(marks, list(marks.by_key), now_ms)
+            self._all_writes_wait_until_ms = max(self._all_writes_wait_until_ms, marks.leases_end_ms)
 
     def _writes_one_unread_key(self, call: Call) -> bool:
         """Fast path: return whether a write is one of the usual ones, and its key is neither marked nor counted."""

@@ -17,7 +17,7 @@ class SingleNodeLeases:
         self._disruptions = store.disruptions
         self.grantor = Grantor(self, HostClock.monotonic_ms, Random())
         self.grantor.begin_epoch()
-        store.spare_from_eviction(self.grantor.may_be_copied)
+        store.spare_from_eviction(self.grantor.may_be_copied, self.grantor.ask_for_room)
 
     def may_grant(self) -> bool:
         """Return True, unless records may have vanished without a write. Then a new epoch begins first (rule 10)."""

@@ -314,7 +314,7 @@ class LogDriver(ABC):
         """Begin an epoch of read leases on becoming the leader. ``last_index`` is the end of the log."""
         self._unknown_writes_index = last_index
         self.grantor.begin_epoch()
-        self._machine.store.spare_from_eviction(self.grantor.may_be_copied)
+        self._machine.store.spare_from_eviction(self.grantor.may_be_copied, self.grantor.ask_for_room)
 
     # --- Answers ------------------------------------------------------------------------------------------------------
 

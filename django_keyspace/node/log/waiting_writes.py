@@ -1,7 +1,8 @@
 """Holds writes back until the leases on their keys have ended.
 
 A waiting write keeps its place (rule 6): no later write of its connection, or on one of its keys, passes it. Its client
-may have stopped waiting, and the write must not undo a newer one.
+may have stopped waiting, and the write must not undo a newer one. Only a lock's write passes those of its connection,
+which all tasks of an event loop share.
 """
 
 from __future__ import annotations
@@ -15,6 +16,8 @@ from typing import TYPE_CHECKING
 
 from django_keyspace.node.leases.changed_keys import changes_of
 from django_keyspace.operations import Call, named_keys, unwrap_once
+from django_keyspace.store.records.lock_writes import is_lock_write
+from django_keyspace.store.records.tag_records import UNCOUNTED_KEY
 
 if TYPE_CHECKING:
     from django_keyspace.node.log.write_queue import Proposal
@@ -76,7 +79,8 @@ class WaitingWrites:
         """
         keys, prefixes = _keys_and_prefixes(proposal.calls)
         resources: list[bytes | int] = [proposal.writer, *keys]
-        for earlier in self._writes_ahead(resources, keys, prefixes):
+        ordering_resources = keys if all(map(is_lock_write, proposal.calls)) else resources
+        for earlier in self._writes_ahead(ordering_resources, keys, prefixes):
             ready_ms = max(ready_ms, earlier.ready_ms)
         if not ready_ms:
             return False
@@ -155,4 +159,5 @@ def _keys_and_prefixes(calls: Sequence[Call]) -> tuple[list[bytes], tuple[bytes,
             keys += changed_keys
             if prefix is not None:
                 prefixes.append(prefix)
-    return keys, tuple(prefixes)
+    # Unrelated calls name this key, which never has a record.
+    return [key for key in keys if key != UNCOUNTED_KEY], tuple(prefixes)

@@ -37,13 +37,13 @@ def question_in(extra: Any, limits: Limits) -> Question | None:
 
 def _are_valid_uses(uses: Any) -> bool:
     match uses:
-        case int(hits), tuple(keys), tuple(reads) if keys and len(keys) == len(reads):
+        case int(hits), tuple(keys), tuple(reads), *misses if keys and len(keys) == len(reads) and len(misses) <= 1:
             key_types = set(map(type, keys))
-            count_types = set(map(type, reads))
+            count_types = set(map(type, (*reads, *misses)))
             if key_types != {bytes} or count_types != {int}:
                 return False
             has_valid_keys = b"" not in keys and max(map(len, keys)) <= KEY_BYTES_MAX
-            counts = (hits, *reads)
+            counts = (hits, *reads, *misses)
             has_valid_counts = min(counts) >= 0 and max(counts) <= _READS_MAX
             return has_valid_keys and has_valid_counts
     return False
@@ -56,9 +56,10 @@ def record_uses(store: ReadStore, database: int, uses: Uses) -> None:
 
 
 def _add_uses(database: int, uses: Uses, txn: Any, environment: Environment) -> None:
-    hits, keys, _ = uses
+    hits, keys, _, *misses = uses
     usage = environment.usage
     usage.hits += hits
+    usage.misses += sum(misses)
     if usage.scores is not None:
         for key in keys:
             usage.note_read(database, key)

@@ -21,7 +21,7 @@ record         the ordinary record, without revision and deadline
 from __future__ import annotations
 
 import struct
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from hashlib import blake2b
 from typing import Any, Final
 
@@ -71,6 +71,16 @@ class Current(bytes):
     """A tagged value whose tags were checked when it was read. The codec decodes no other tagged value."""
 
     __slots__ = ()
+
+
+class Copied(bytes):
+    """A tagged value that a process keeps under a read lease. Its reads count once its tags have been checked.
+
+    Attributes:
+        count_read: counts a hit if it gets True, and a miss otherwise.
+    """
+
+    count_read: Callable[[bool], None]
 
 
 def tag_key(key_prefix: str, name: str) -> bytes:

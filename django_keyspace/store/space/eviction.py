@@ -134,10 +134,12 @@ class Evictor:
 
     Attributes:
         is_spared: returns whether the record with a database and a key must stay.
+        has_spared: whether the last round has passed over such a record.
     """
 
     def __init__(self) -> None:
         self.is_spared: IsSpared = spare_nothing
+        self.has_spared = False
         self._hand_database = 0
         self._hand_key = b""
         self._evictable_databases: list[int] = []
@@ -180,14 +182,16 @@ class Evictor:
         # rows.
         freed_bytes = self._pages_read = 0
         self._round_ends_at_row = self._rows_scanned + _BRIEF_ROWS if is_brief else inf
-        self._has_victim = False
+        self._has_victim = self.has_spared = False
         records_max = min(records_max, _BRIEF_RECORDS) if is_brief else records_max
         for source in (_expired_victims, self._victims_of_hand, _victims_in_key_order):
             # The walk in key order is slow and ignores worth, so it is only a last resort.
             if chosen and source is _victims_in_key_order:
                 break
             for address, size_bytes in source(context, generator):
-                if address not in chosen and address not in besides and not self.is_spared(*address):
+                if self.is_spared(*address):
+                    self.has_spared = True
+                elif address not in chosen and address not in besides:
                     chosen[address] = size_bytes
                     freed_bytes += size_bytes
                 if freed_bytes >= bytes_to_free or len(chosen) >= records_max:

@@ -118,9 +118,13 @@ class WritableStore(BaseStore):
         """Run one operation of ``queries.READS``, whose arguments are already checked."""
         raise NotImplementedError
 
-    def spare_from_eviction(self, is_spared: IsSpared) -> None:
-        """Make eviction pass over the records for which this function returns True."""
-        self._admission.spare(is_spared)
+    def spare_from_eviction(self, is_spared: IsSpared, ask_for_spared: Callable[[], None] | None = None) -> None:
+        """Make eviction pass over the records for which ``is_spared`` returns True.
+
+        ``ask_for_spared`` is called if nothing else is left to evict. It must see to it that later writes can evict those
+        records, because the store exceeds its limit a little in the meantime.
+        """
+        self._admission.spare(is_spared, ask_for_spared)
 
     @property
     def eviction_limit_bytes(self) -> int:

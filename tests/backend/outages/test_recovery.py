@@ -154,8 +154,50 @@ def test_a_process_that_exits_makes_a_last_attempt(caplog: pytest.LogCaptureFixt
         cache = KeyspaceCache(node.location, {"OPTIONS": {"on_error": "miss", "timeout_ms": 60_000}})
         cache.set("price", "old")
         cache._alias_state.pending.remember(("delete", 0, b":1:price"))
-        cache._alias_state.pending._before_exit()
+        cache._alias_state.pending._send_before_exit()
         assert KeyspaceCache(node.location, {}).get("price") is None and "exits" not in caplog.text
+
+
+EXITING_COMMAND = """
+import contextlib, sys
+from django.conf import settings
+from django_keyspace.backend import KeyspaceCache
+from django_keyspace.backend.outages import pending_deletes
+from django_keyspace.exceptions import NoConnection
+
+settings.configure(SECRET_KEY="k")
+pending_deletes.EXIT_WAIT_S = float(sys.argv[2])
+with contextlib.suppress(NoConnection):
+    KeyspaceCache(sys.argv[1], {"OPTIONS": {"on_error": sys.argv[3]}}).invalidate_tags("prices")
+sys.exit(3)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.node
+@pytest.mark.parametrize("on_error", ["raise", "miss"])
+@pytest.mark.parametrize("returns", [True, False])
+def test_a_process_that_exits_waits_to_invalidate_its_tags(on_error: str, returns: bool) -> None:
+    with running_node() as node:
+        cache = KeyspaceCache(node.location, {"OPTIONS": {"timeout_ms": 60_000}})
+        cache.set("price", "old", tags="prices")
+        node.stop()
+        command = [sys.executable, "-c", EXITING_COMMAND, node.location, "60" if returns else "0.1", on_error]
+        with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process:
+            assert any(line.startswith("Waiting up to") for line in process.stderr)
+            if not returns:
+                process.wait()
+            node.start()
+            has_given_up = "exits before" in process.stderr.read()
+        assert (process.returncode, has_given_up) == (3, not returns)
+        assert cache.get("price") == (None if returns else "old")
+
+
+def test_an_invalidation_of_a_test_does_not_delay_the_exit(store_folder: Path) -> None:
+    cache = folder_cache(store_folder)
+    with failing_writes(cache):
+        cache.invalidate_tags("prices")
+        assert cache._alias_state.pending._tags and not cache._alias_state.pending._delays_exit()
 
 
 def test_a_target_that_fails_again_while_it_is_sent_stays() -> None:

@@ -256,7 +256,7 @@ def test_an_unknown_outcome_before_the_object_has_an_id_keeps_its_error(monkeypa
 
 
 @pytest.mark.node
-@pytest.mark.parametrize("sender", ["_send_everything", "_before_exit"])
+@pytest.mark.parametrize("sender", ["_send_everything", "_send_before_exit"])
 @pytest.mark.parametrize("cause", [DeadlineExceeded("No answer."), SessionExpired("Restarted."), None], ids=repr)
 def test_aliases_on_a_node_that_has_not_answered_only_queue_the_invalidation(
     settings: Any, store_folder: Path, ask: Ask, monkeypatch: pytest.MonkeyPatch, cause: Exception | None, sender: str

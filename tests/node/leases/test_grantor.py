@@ -14,7 +14,7 @@ from django_keyspace.operations import OPERATIONS, UNCHANGED
 from django_keyspace.operations.collections import collection_call
 from django_keyspace.operations.leases import WAIT_MS
 from django_keyspace.store.records.record import FINGERPRINT_BYTES, Flag, ValueType
-from django_keyspace.store.records.tag_records import CHECK_TAGS, LOG_KEY
+from django_keyspace.store.records.tag_records import CHECK_TAGS, LOG_KEY, UNCOUNTED_KEY
 from tests.node.leases.bench import DATABASE, EVICTABLE, Bench, put, question, record
 
 VALUE = (1, EVICTABLE, b"new")
@@ -215,6 +215,29 @@ def test_rule_6_a_waiting_write_keeps_its_place_on_its_connection_and_keys(bench
     assert bench.wait_ms(put(b"shared"), 1) == 0
 
 
+OWNED = ("value", b"lock", int(ValueType.TEXT), b"owner")
+CLAIM = ("set", DATABASE, b"lock", (int(ValueType.TEXT), int(Flag.LEASE), b"owner"), 30_000, "always")
+UNCOUNTED_READ = ("get_many", DATABASE, (UNCOUNTED_KEY,))
+
+
+@pytest.mark.parametrize(
+    ("call", "passes"),
+    [
+        (("atomic", ((DATABASE, ("absent", b"lock")),), (CLAIM, UNCOUNTED_READ)), True),
+        (("atomic", ((DATABASE, OWNED),), (("touch", DATABASE, b"lock", 30_000),)), True),
+        ((*ONCE, ("cas", DATABASE, OWNED, None, None), None), True),
+        (("atomic", ((DATABASE, ("absent", b"lock")),), (put(b"lock"),)), False),
+        (("atomic", ((DATABASE, ("absent", b"lock")),), (CLAIM, put(b"shared"))), False),
+        (("cas", DATABASE, OWNED, VALUE, None), False),
+    ],
+)
+def test_rule_6_only_a_lock_passes_the_waiting_writes_of_its_connection(bench: Bench, call: Any, passes: bool) -> None:
+    bench.mark(b"hot")
+    bench.propose(("batch", (put(b"hot"), put(b"shared"), UNCOUNTED_READ)))
+    bench.propose(call)
+    assert [call for call, _ in bench.logged] == [call] * passes
+
+
 def test_rule_6_deletions_of_ranges_keep_their_place_too(bench: Bench) -> None:
     bench.mark(b"a:hot")
     calls = [("prune", DATABASE, b"a:"), put(b"a:new"), ("prune", DATABASE, b"a:n")]
@@ -233,6 +256,18 @@ def test_rule_7_eviction_spares_a_record_until_its_last_lease_has_ended(bench: B
     bench.run(WAIT_MS + 1)
     bench.wait_ms(put(b"other"))
     assert not bench.grantor.may_be_copied(DATABASE, b"k")
+
+
+def test_rule_7_a_store_that_needs_room_gets_the_marked_records_after_their_leases(bench: Bench) -> None:
+    bench.mark(b"k")
+    bench.grantor.ask_for_room()
+    bench.propose(put(b"order", DATABASE + 1))
+    assert not bench.logged and bench.grantor.may_be_copied(DATABASE, b"k")
+    bench.run(WAIT_MS + 1)
+    assert bench.logged and not bench.grantor.may_be_copied(DATABASE, b"k")
+    bench.finish_writes()
+    assert not bench.is_handed_out(b"k", reads=2 * FIRST_READS)
+    assert bench.wait_ms(put(b"order", DATABASE + 1)) == 0
 
 
 def test_rule_8_marks_are_bounded_in_number_and_size(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
