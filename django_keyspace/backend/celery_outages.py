@@ -13,11 +13,14 @@ import random
 import time
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
-from typing import Final, ParamSpec, TypeVar
+from typing import Any, Final, ParamSpec, TypeVar
 
 from django_keyspace._utils.rate_limited_log import RateLimitedLog
 from django_keyspace.backend.celery_writes import is_job_running
+from django_keyspace.backend.sync_async.effects import Sleep
 from django_keyspace.exceptions import LockTimeout, TransportError, UnknownOutcome
+from django_keyspace.operations import Call
+from django_keyspace.operations.steps import Steps
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
@@ -48,19 +51,42 @@ def outlasts_outages(call: Callable[_P, _T]) -> Callable[_P, _T]:
 
     @functools.wraps(call)
     def repeat(*args: _P.args, **kwargs: _P.kwargs) -> _T:
-        pause_s = _FIRST_PAUSE_S
+        pauses_s = _pauses_s()
         while True:
             try:
                 return call(*args, **kwargs)
             except RECOVERABLE as error:
                 if not _should_wait():
                     raise
-                _log.log(logging.WARNING, (type(error),), f"A job of Celery waits for the store: {error}")
-            # Workers that lost the node together must not all return at the same moment.
-            time.sleep(pause_s * random.uniform(0.5, 1))
-            pause_s = min(2 * pause_s, _PAUSE_S_MAX)
+                _log_wait(error)
+            time.sleep(next(pauses_s))
 
     return repeat
+
+
+def send_outlasting_outages(call: Call) -> Steps[Any]:
+    """Like :func:`outlasts_outages`, for an operation of the commit of a ``kv.atomic()`` block that sends jobs."""
+    pauses_s = _pauses_s()
+    while True:
+        try:
+            return (yield call)
+        except (TransportError, LockTimeout) as error:  # after UnknownOutcome, the block could be applied twice
+            if not _should_wait():
+                raise
+            _log_wait(error)
+        yield Sleep(next(pauses_s))
+
+
+def _pauses_s() -> Iterator[float]:
+    longest_s = _FIRST_PAUSE_S
+    while True:
+        # Workers that lost the node together must not all return at the same moment.
+        yield longest_s * random.uniform(0.5, 1)
+        longest_s = min(2 * longest_s, _PAUSE_S_MAX)
+
+
+def _log_wait(error: Exception) -> None:
+    _log.log(logging.WARNING, (type(error),), f"A job of Celery waits for the store: {error}")
 
 
 def _should_wait() -> bool:

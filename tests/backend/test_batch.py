@@ -57,9 +57,13 @@ async def test_a_batch_can_leave_errors_to_its_replies(cache: KeyspaceCache) -> 
         bool(missing)
 
 
-def test_an_atomic_block_raises_an_error_that_only_the_client_finds(cache: KeyspaceCache) -> None:
-    with pytest.raises(MissingKey, match="other calls have taken effect"), cache.atomic() as block:
-        block.incr_version("missing")
+def test_an_atomic_block_leaves_an_error_that_only_the_client_finds_to_its_reply(cache: KeyspaceCache) -> None:
+    with cache.atomic() as block:
+        block.set("applied", 1)
+        reply = block.incr_version("missing")
+    assert cache.get("applied") == 1
+    with pytest.raises(MissingKey):
+        bool(reply)
 
 
 @pytest.mark.parametrize("kind", ["batch", "atomic"])

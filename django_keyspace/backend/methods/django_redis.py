@@ -20,6 +20,7 @@ from django_keyspace.backend.arguments.timeouts import (
     duration_ms,
     seconds_of_moment_ms,
 )
+from django_keyspace.backend.guarded_reads import refuse_listing
 from django_keyspace.backend.methods.base import CacheMethods
 from django_keyspace.backend.sync_async.twins import twins
 from django_keyspace.operations import ops
@@ -120,6 +121,7 @@ class DjangoRedisMethods(CacheMethods):
             list(cache.iter_keys("*:en"))  # -> ['news:en', 'shop:en']
         """
         prefix, matches = parse_glob(pattern)
+        refuse_listing(self)
         scan = RangeScan(self._database, self._prefix_key(prefix, version))
         to_user_key = self._key_reverser(version)
         for call in scan:
@@ -132,6 +134,7 @@ class DjangoRedisMethods(CacheMethods):
     ) -> AsyncIterator[str]:
         """Async version of :meth:`iter_keys`."""
         prefix, matches = parse_glob(pattern)
+        refuse_listing(self)
         scan = RangeScan(self._database, self._prefix_key(prefix, version))
         to_user_key = self._key_reverser(version)
         for call in scan:

@@ -21,6 +21,7 @@ from typing import Any, Concatenate, Final, ParamSpec, TypeVar
 from asgiref.sync import sync_to_async
 
 from django_keyspace.backend.direct_writes import refusing_writes, write_guards
+from django_keyspace.backend.guarded_reads import guarding_reads
 from django_keyspace.backend.sync_async.effects import needs_thread
 from django_keyspace.exceptions import CannotSerialize
 from django_keyspace.operations.steps import Steppable, Steps
@@ -50,7 +51,8 @@ def twins(
 
     def guarded_steps(self: Self_, /, *args: P.args, **kwargs: P.kwargs) -> Steps[R]:
         key = args[0] if args else kwargs.get("key")
-        return refusing_writes(self, public_name, steps(self, *args, **kwargs), key)
+        writes_refused = refusing_writes(self, public_name, steps(self, *args, **kwargs), key)
+        return guarding_reads(self, writes_refused, key)
 
     def method(self: Self_, /, *args: P.args, **kwargs: P.kwargs) -> R:
         make_steps = guarded_steps if write_guards() else steps

@@ -11,7 +11,7 @@ from django.core.cache import caches
 from django_keyspace.backend.direct_writes import is_guarded, write_guards
 from django_keyspace.kv.access.base import Access
 from django_keyspace.kv.access.storage import Storage
-from django_keyspace.kv.access.store_access import ReadOnlyAccess, StoreAccess
+from django_keyspace.kv.access.store_access import InheritedAccess, ReadOnlyAccess, StoreAccess
 from django_keyspace.kv.access.transaction import open_transaction
 from django_keyspace.kv.access.transaction_access import TransactionAccess
 
@@ -28,10 +28,12 @@ def access_to(storage: Storage) -> Access:
             f"kv.atomic(using={transaction.alias!r}), and would not be part of that block. Give the block that alias, "
             "or write the object after it.",
         )
-    if write_guards() and is_guarded(caches[storage.alias]):
+    if not write_guards():
+        return StoreAccess(storage)
+    if is_guarded(caches[storage.alias]):
         return ReadOnlyAccess(
             storage,
             f"{storage.meta.label} would be written inside cache.atomic(), and would not be part of that block. "
             f"Use kv.atomic(using={storage.alias!r}), which takes both objects and keys.",
         )
-    return StoreAccess(storage)
+    return InheritedAccess(storage)

@@ -1,5 +1,6 @@
-"""Logs a warning if a database transaction rolls back after objects were written in it: those writes stay.
+"""Deals with the rollback of an SQL transaction, in which objects take no part.
 
+A block does not commit if the rollback is already certain. A later one logs a warning, since the writes stay.
 Django has no rollback hook, but it drops the commit hooks of an atomic block that rolls back.
 """
 
@@ -9,9 +10,15 @@ import logging
 import weakref
 
 from django.db import connections
+from django.db.transaction import TransactionManagementError
 
 from django_keyspace._utils.redirects import sandboxes
-from django_keyspace.backend.tagging.transactions import first_commit_hook, on_commit_first, open_savepoints
+from django_keyspace.backend.tagging.transactions import (
+    first_commit_hook,
+    on_commit_first,
+    open_savepoints,
+    open_transactions,
+)
 
 logger = logging.getLogger("django_keyspace.kv")
 
@@ -50,6 +57,17 @@ class _Hook:
 
     def __call__(self) -> None:
         self._finalizer.detach()
+
+
+def refuse_broken_transaction() -> None:
+    """Raise TransactionManagementError if an open SQL transaction of this thread is marked for a rollback."""
+    for connection in open_transactions():
+        if connection.needs_rollback:
+            raise TransactionManagementError(
+                f"The transaction of the database {connection.alias!r} is going to roll back, because of set_rollback() "
+                "or an error that was caught, so nothing in the kv.atomic() block was written. To go on after such an "
+                "error, put the query in a transaction.atomic() of its own."
+            )
 
 
 def warn_on_rollback(label: str) -> None:

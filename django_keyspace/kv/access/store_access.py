@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from django_keyspace.backend.direct_writes import require_inherited_commit
 from django_keyspace.backend.sync_async.effects import CallMethod
 from django_keyspace.exceptions import NotSupported
 from django_keyspace.kv.access.announced_writes import AnnouncedWrite
@@ -58,6 +59,15 @@ class StoreAccess(Access):
 
     def remember_values(self, obj: Model, before: Mapping[str, Any]) -> None:
         """A committed write is never taken back."""
+
+
+class InheritedAccess(StoreAccess):
+    """The committed objects of one model, for a task or thread that has outlived the block in which it was started."""
+
+    __slots__ = ()
+
+    def require_writable(self) -> None:
+        require_inherited_commit()
 
 
 class ReadOnlyAccess(StoreAccess):

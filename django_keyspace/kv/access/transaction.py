@@ -7,10 +7,12 @@ block may rely on what that block has seen.
 
 from __future__ import annotations
 
+import asyncio
 import os
 import threading
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Sequence
+from concurrent.futures import Future
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -23,7 +25,7 @@ from django_keyspace.backend.tagging.transactions import Invalidate, ObjectTrans
 from django_keyspace.exceptions import InvalidArgument, UnknownOutcome
 from django_keyspace.kv.access.object_states import ObjectStates
 from django_keyspace.kv.access.storage import Storage
-from django_keyspace.kv.access.view import View
+from django_keyspace.kv.access.view import Condition, View
 from django_keyspace.kv.schema.index_status import IndexState
 from django_keyspace.operations import Call
 from django_keyspace.operations.steps import Steps
@@ -58,6 +60,7 @@ class Savepoint:
     parent: Savepoint | None
     undo_position: int
     is_open: bool = True
+    has_failed: bool = False
 
     def encloses(self, other: Savepoint | None) -> bool:
         """Return whether another level is this one, or lies inside it."""
@@ -80,6 +83,29 @@ def open_transaction() -> Transaction | None:
     return transaction if is_inside and transaction.process_id == os.getpid() else None
 
 
+def _is_in_failed_block() -> bool:
+    """Return whether the caller is in a block that was rolled back, or was started in one."""
+    savepoint = _innermost.get()
+    while savepoint is not None and not savepoint.has_failed:
+        savepoint = savepoint.parent
+    return savepoint is not None
+
+
+def _failed_block_error() -> InvalidArgument:
+    return InvalidArgument(
+        "This task or thread was started in a kv.atomic() block that has failed, so it cannot write. If its work is no "
+        "part of that block, start it before the block, or in kv.on_commit()."
+    )
+
+
+def _is_on_event_loop() -> bool:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True
+
+
 def planned_schema(storage: Storage, state: IndexState) -> PlannedSchema:
     """Return the schema by which this process would plan a write now."""
     stored_names = storage.codec.fields.as_stored(dict.fromkeys(storage.meta.plans))
@@ -94,6 +120,7 @@ class Transaction:
         is_repeated: whether the block's function runs again after a conflict.
 
     Attributes:
+        key_conditions: an ordered set of conditions on the keys that were read through the cache.
         schemas: the written models, each with the schema of its first write.
         queried_indexes: the names of the indexes that queries have read, by model.
         announcements, callbacks: what follows the commit, in this order.
@@ -107,6 +134,7 @@ class Transaction:
         self.is_committed = False
         self.view = View(database)
         self.objects = ObjectStates(self.on_rollback, is_repeated)
+        self.key_conditions: dict[Condition, None] = {}
         self.schemas: dict[Storage, PlannedSchema] = {}
         self.queried_indexes: defaultdict[Storage, set[str]] = defaultdict(set)
         self.announcements: list[Announcement] = []
@@ -117,6 +145,8 @@ class Transaction:
         self._has_lost_writes = False
         self._uncommitted = _UncommittedData(self)
         self._outermost = Savepoint(self, None, 0)
+        self._has_ended = False
+        self._waiters: list[Future[None]] = []
 
     # ------------------------------------------------------------------------------------------- blocks
 
@@ -130,6 +160,42 @@ class Transaction:
         with self.lock:
             self.is_open = self._outermost.is_open = False
         _innermost.set(None)
+
+    def end(self) -> None:
+        """Roll back unless the transaction is committed, and tell the tasks that wait for its outcome."""
+        with self.lock:
+            if not self.is_committed:
+                self.roll_back(self._outermost)
+            self._has_ended = True
+        for waiter in self._waiters:
+            waiter.set_result(None)
+
+    def require_committed(self) -> None:
+        """Raise InvalidArgument unless the block that the caller has outlived is committed. Waits for the commit."""
+        if not self._has_ended:
+            if _is_on_event_loop():  # it may be the loop that sends the commit
+                raise InvalidArgument(
+                    "This task was started in a kv.atomic() block that is still committing, and a sync call cannot "
+                    "wait for that. Use the call's async version, or start the task after the block."
+                )
+            self._outcome().result()
+        if _is_in_failed_block():
+            raise _failed_block_error()
+
+    async def await_outcome(self) -> None:
+        """Wait until the transaction is committed or rolled back."""
+        if not self._has_ended:
+            await asyncio.wrap_future(self._outcome())
+
+    def _outcome(self) -> Future[None]:
+        waiter: Future[None] = Future()
+        waiter.set_running_or_notify_cancel()  # so that a cancelled task cannot cancel it before end() sets its result
+        with self.lock:
+            if self._has_ended:
+                waiter.set_result(None)
+            else:
+                self._waiters.append(waiter)
+        return waiter
 
     def refuse_overlapping_tasks(self) -> None:
         """Raise InvalidArgument if the pending writes are not those of whole inner blocks."""
@@ -159,10 +225,10 @@ class Transaction:
             savepoint.is_open = False
             _innermost.set(savepoint.parent)
 
-    def roll_back(self, savepoint: Savepoint | None = None) -> None:
-        """Undo the changes since a savepoint, or all."""
-        savepoint = savepoint or self._outermost
+    def roll_back(self, savepoint: Savepoint) -> None:
+        """Undo the changes since a savepoint. The tasks that were started since then cannot write any more."""
         with self.lock:
+            savepoint.has_failed = True
             while len(self._undo_log) > savepoint.undo_position:
                 origin, undo = self._undo_log.pop()
                 if not savepoint.encloses(origin):  # a concurrent task believes that its change stands
@@ -170,7 +236,9 @@ class Transaction:
                 undo()
 
     def require_open(self) -> None:
-        """Raise InvalidArgument if the outermost block has ended in the middle of a task's work."""
+        """Raise InvalidArgument if a block has failed, or the outermost has ended, in the middle of a task's work."""
+        if _is_in_failed_block():
+            raise _failed_block_error()
         if not self.is_open:
             raise InvalidArgument(
                 "The kv.atomic() block ended while this task was still writing in it, so the write was dropped. "

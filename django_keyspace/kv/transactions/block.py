@@ -17,17 +17,25 @@ from django_keyspace._platform import steady_s
 from django_keyspace._utils.quoting import shown
 from django_keyspace.backend.aliases import keyspace_cache
 from django_keyspace.backend.batch import Atomic
-from django_keyspace.backend.direct_writes import TransactionGuard, is_guarded
+from django_keyspace.backend.celery_outages import send_outlasting_outages
+from django_keyspace.backend.direct_writes import (
+    TransactionGuard,
+    await_inherited_commit,
+    is_guarded,
+    require_inherited_commit,
+)
 from django_keyspace.backend.sync_async.shielding import call_in_thread, run_to_completion
 from django_keyspace.client.timers import asleep
 from django_keyspace.exceptions import InvalidArgument, NotSupported, UnknownOutcome
-from django_keyspace.kv.access.rollbacks import warn_on_rollback
+from django_keyspace.kv.access.rollbacks import refuse_broken_transaction, warn_on_rollback
 from django_keyspace.kv.access.transaction import Transaction, open_transaction
 from django_keyspace.kv.attempts import limited_attempts, pause_after_loss_s
 from django_keyspace.kv.errors import CheckViolation, Conflict, ConstraintViolation, DuplicateValue
 from django_keyspace.kv.transactions.commit import Commit
-from django_keyspace.kv.transactions.key_calls import KeyCalls
+from django_keyspace.kv.transactions.key_calls import BlockForCache, KeyCalls
+from django_keyspace.kv.transactions.postponed_jobs import drop_postponed_jobs_on_rollback
 from django_keyspace.operations import MODELS_BASE
+from django_keyspace.operations.steps import Steps, map_calls
 
 logger = logging.getLogger("django_keyspace.kv")
 
@@ -38,6 +46,7 @@ _INTEGRITY_ERRORS: Final = (CheckViolation, ConstraintViolation, DuplicateValue)
 
 So a block that one of them ends verifies its reads, and raises Conflict instead if they are outdated.
 """
+_ERROR_AFTER_COMMIT: Final = "An error has followed the commit of a kv.atomic() block, whose writes stay."
 
 
 class _Outermost:
@@ -50,47 +59,48 @@ class _Outermost:
                 "kv.atomic() would commit inside cache.atomic(), and would not be part of that block. Make kv.atomic() "
                 "the outer block."
             )
+        require_inherited_commit()
         self.transaction = Transaction(alias, MODELS_BASE + cache._alias_state.config.database, is_repeated)
         self.keys = KeyCalls(cache, self.transaction)
         self.commit = Commit(cache, self.transaction)
         self._cache = cache
-        self._errors: list[Exception] = []
+        self._for_cache = BlockForCache(self.transaction, self.keys)
 
     def __enter__(self) -> Atomic:
-        self._guard = TransactionGuard(self._cache, self.keys.joined_by)
+        self._guard = TransactionGuard(self._cache, self._for_cache)
         _keys.set(self.keys)
         self.transaction.begin()
+        drop_postponed_jobs_on_rollback(self.transaction)
         return self.keys
 
     def _close(self) -> None:
+        # The guard comes first, so that a thread which finds the transaction closed also finds that it has outlived it.
+        self._guard.close()
         self.transaction.close()
         self.keys._close()
-        self._guard.close()
         _keys.set(None)
 
     def __exit__(self, kind: type[BaseException] | None, error: Any, traceback: Any) -> None:
         self._close()
         if kind is not None:
-            self.transaction.roll_back()
+            self.transaction.end()
             if isinstance(error, _INTEGRITY_ERRORS):
                 self.commit._run(self.commit.verify_reads())
             return
         announcements = list(self.transaction.announcements)  # a rollback empties the list
         try:
-            with self._rolling_back_on_error():
-                outcome = self.commit._run(self.commit.steps(self.keys._call_to_commit()))
+            with self._committing():
+                outcome = self.commit._run(self._commit_steps())
                 self._finish(outcome)
         except UnknownOutcome as unknown:
             for announcement in announcements:
-                with self._keeping_errors():
+                with _logging_errors():
                     announcement.announce(unknown)
             raise
         for announcement in announcements:
-            with self._keeping_errors():
+            with _logging_errors():
                 announcement.announce()
-        with self._keeping_errors():
-            self._run_callbacks()
-        self._raise_first_error()
+        self._run_callbacks()
 
     async def __aenter__(self) -> Atomic:
         return self.__enter__()
@@ -98,7 +108,7 @@ class _Outermost:
     async def __aexit__(self, kind: type[BaseException] | None, error: Any, traceback: Any) -> None:
         self._close()
         if kind is not None:
-            self.transaction.roll_back()
+            self.transaction.end()
             if isinstance(error, _INTEGRITY_ERRORS):
                 await self.commit._arun(self.commit.verify_reads())
             return
@@ -107,62 +117,63 @@ class _Outermost:
     async def _acommit(self) -> None:
         announcements = list(self.transaction.announcements)
         try:
-            with self._rolling_back_on_error():
-                outcome = await self.commit._arun(self.commit.steps(self.keys._call_to_commit()))
+            with self._committing():
+                outcome = await self.commit._arun(self._commit_steps())
                 self._finish(outcome)
         except UnknownOutcome as unknown:
             for announcement in announcements:
-                with self._keeping_errors():
+                with _logging_errors():
                     await announcement.aannounce(unknown)
             raise
         for announcement in announcements:
-            with self._keeping_errors():
+            with _logging_errors():
                 await announcement.aannounce()
         if self.transaction.callbacks:
-            with self._keeping_errors():
-                await call_in_thread(self._run_callbacks)
-        self._raise_first_error()
+            await call_in_thread(self._run_callbacks)
 
     @contextmanager
-    def _rolling_back_on_error(self) -> Iterator[None]:
+    def _committing(self) -> Iterator[None]:
+        """End the transaction, whether or not the commit succeeds. Only an error before the commit is raised."""
         try:
-            self.transaction.refuse_overlapping_tasks()
             yield
-        except Exception as error:
+        except Exception:
             if not self.transaction.is_committed:
                 raise
-            self._errors.append(error)  # such as a reply that cannot be loaded; the writes still need their signals
+            logger.exception(_ERROR_AFTER_COMMIT)
         finally:
-            if not self.transaction.is_committed:
-                self.transaction.roll_back()
+            self.transaction.end()
+
+    def _commit_steps(self) -> Steps[tuple[bool, Any]]:
+        transaction = self.transaction
+        transaction.refuse_overlapping_tasks()
+        key_block = self.keys._call_to_commit()
+        if key_block or transaction.view.pending or transaction.callbacks:
+            refuse_broken_transaction()
+        steps = self.commit.steps(key_block)
+        return map_calls(steps, send_outlasting_outages) if self._for_cache.has_jobs else steps
 
     def _finish(self, outcome: tuple[bool, Any]) -> None:
         """Resolve the replies of the calls on keys. Raises ConditionFailed if one of their conditions did not hold."""
-        if self.transaction.is_committed:
-            for storage in self.transaction.schemas:
-                warn_on_rollback(storage.meta.label)
         self.keys._finish(outcome)
+        for storage in self.transaction.schemas:
+            warn_on_rollback(storage.meta.label)
 
     def _run_callbacks(self) -> None:
-        for callback in self.transaction.callbacks:
-            callback()
-
-    @contextmanager
-    def _keeping_errors(self) -> Iterator[None]:
-        """Put off an error, so that a failing receiver does not keep other objects' tags from being invalidated."""
         try:
-            yield
+            for callback in self.transaction.callbacks:
+                callback()
         except Exception as error:
-            self._errors.append(error)
+            error.add_note("The kv.atomic() block was committed before this error.")
+            raise
 
-    def _raise_first_error(self) -> None:
-        if not self._errors:
-            return
-        first_error, *later_errors = self._errors
-        for error in later_errors:
-            logger.error("A further error has followed the commit of a kv.atomic() block: %r", error, exc_info=error)
-        first_error.add_note("The kv.atomic() block was committed before this error.")
-        raise first_error
+
+@contextmanager
+def _logging_errors() -> Iterator[None]:
+    """Log the error of a receiver or an invalidation. If it were raised, the caller would take the block for failed."""
+    try:
+        yield
+    except Exception:
+        logger.exception(_ERROR_AFTER_COMMIT)
 
 
 class _Inner:
@@ -170,10 +181,12 @@ class _Inner:
 
     def __init__(self, transaction: Transaction, keys: KeyCalls) -> None:
         self._savepoint: AbstractContextManager[None] = transaction.savepoint()
+        self._transaction = transaction
         self._keys = keys
 
     def __enter__(self) -> Atomic:
         self._savepoint.__enter__()
+        drop_postponed_jobs_on_rollback(self._transaction)
         return self._keys
 
     def __exit__(self, kind: type[BaseException] | None, error: Any, traceback: Any) -> None:
@@ -250,6 +263,7 @@ class AtomicBlock:
         _pop_block().__exit__(kind, error, traceback)
 
     async def __aenter__(self) -> Atomic:
+        await await_inherited_commit()
         return self.__enter__()
 
     async def __aexit__(self, kind: type[BaseException] | None, error: Any, traceback: Any) -> None:
@@ -259,7 +273,7 @@ class AtomicBlock:
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise NotSupported(
                 "kv.atomic() cannot decorate a generator, whose body would run after the block has ended. "
-                "Use a with statement inside it."
+                "Move the writes into a function of their own, and decorate that."
             )
 
         def call(*args: Any, **kwargs: Any) -> Any:
@@ -276,6 +290,7 @@ class AtomicBlock:
                 time.sleep(retries.pause_s())
 
         async def acall(*args: Any, **kwargs: Any) -> Any:
+            await await_inherited_commit()
             retries = _Retries(self._alias)
             while True:
                 retries.begin_attempt()
@@ -325,6 +340,7 @@ def atomic(using: Any = "default", *, retry: bool = False) -> Any:
         Conflict: something that the block has read was changed, or has expired. Nothing was written.
         ConditionFailed: a condition on a key does not hold. Nothing was written.
         NotSupported: a write inside the block cannot be part of it, such as one on another alias.
+        TransactionManagementError: the SQL transaction around the block is going to roll back. Nothing was written.
 
     Example:
         with kv.atomic(using="records") as block:
@@ -360,7 +376,10 @@ def on_commit(func: Callable[[], object], using: str | None = None, robust: bool
         )
     callback = functools.partial(_call_and_log, func) if robust else func
     transaction = open_transaction()
-    if transaction is None or using not in (None, transaction.alias):
+    if transaction is None:
+        require_inherited_commit()
+        callback()
+    elif using not in (None, transaction.alias):
         callback()
     else:
         transaction.append(transaction.callbacks, callback)

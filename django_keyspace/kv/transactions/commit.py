@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from django_keyspace._utils.quoting import shown
 from django_keyspace.backend.cache import KeyspaceCache
 from django_keyspace.backend.sync_async.effects import EffectRunner
 from django_keyspace.kv.access.transaction import Transaction, planned_schema
@@ -91,10 +92,15 @@ class Commit(EffectRunner):
 
     def _read_conditions(self) -> list[tuple[int, Condition]]:
         view = self._transaction.view
-        return [(view.database, condition) for condition in view.conditions]
+        on_objects = [(view.database, condition) for condition in view.conditions]
+        on_keys = [(self._cache._database, condition) for condition in self._transaction.key_conditions]
+        return on_objects + on_keys
 
     def _outdated_read(self, failed_condition: tuple[int, Condition]) -> Conflict:
-        _, (_, key, *_) = failed_condition
+        database, (_, key, *_) = failed_condition
+        if database == self._cache._database:
+            name = shown(key.decode(errors="replace"), 80)
+            return self._conflict(f"The key {name}, which the block had read, has changed or expired")
         return self._conflict(f"Objects of {_model_prefix_in(key)} that the block had read have changed or expired")
 
     def _reread_schemas(self) -> Steps[None]:

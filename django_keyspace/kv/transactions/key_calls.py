@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -13,6 +13,7 @@ from django_keyspace.exceptions import NotSupported
 from django_keyspace.kv.access.transaction import Transaction
 from django_keyspace.operations import Call
 from django_keyspace.operations.steps import Steps
+from django_keyspace.store.records.record import unchanged
 
 
 class KeyCalls(Atomic):
@@ -38,13 +39,6 @@ class KeyCalls(Atomic):
         yield draft
         self._take_over(draft)
 
-    @contextmanager
-    def joined_by(self, inner: Atomic) -> Iterator[None]:
-        """Run an inner ``cache.atomic()`` block as a savepoint, and take over its calls at its end."""
-        with self._transaction.savepoint():
-            yield
-            self._take_over(inner)
-
     def _take_over(self, other: Atomic) -> None:
         # A pop must be put back if its value cannot be loaded, which would be too late for the objects.
         if has_pops(other._block_call()):
@@ -53,10 +47,46 @@ class KeyCalls(Atomic):
                 "or block.require_revision() with block.delete()."
             )
         with self._transaction.lock:
-            for name in ("replies", "_pending_replies", "_calls", "_conditions", "_condition_descriptions"):
-                for item in getattr(other, name):
-                    self._transaction.append(getattr(self, name), item)
+            for own_queue, other_queue in zip(self._queues(), other._queues(), strict=True):
+                for item in other_queue:
+                    self._transaction.append(own_queue, item)
 
     def _call_to_commit(self) -> Call | None:
         """Return the ``atomic`` call for all calls and conditions, or None if there are none."""
         return self._block_call() if self._should_send() else None
+
+
+class BlockForCache:
+    """A transaction as the cache and Celery's broker see it: the ``ObjectBlock`` of ``backend/direct_writes.py``."""
+
+    def __init__(self, transaction: Transaction, keys: KeyCalls) -> None:
+        self._transaction = transaction
+        self._keys = keys
+        self._jobs: list[None] = []  # a list, so that a failed inner block takes its jobs back
+
+    @property
+    def has_jobs(self) -> bool:
+        return bool(self._jobs)
+
+    def note_job(self) -> None:
+        self._transaction.append(self._jobs, None)
+
+    def on_commit(self, callback: Callable[[], object]) -> None:
+        self._transaction.append(self._transaction.callbacks, callback)
+
+    @contextmanager
+    def joined_by(self, inner: Atomic) -> Iterator[None]:
+        with self._transaction.savepoint():
+            yield
+            self._keys._take_over(inner)
+
+    def guard_keys(self, keys: Sequence[bytes], records: Sequence[bytes | None]) -> None:
+        conditions = map(unchanged, keys, records)
+        with self._transaction.lock:
+            self._transaction.key_conditions.update(dict.fromkeys(conditions))
+
+    def require_committed(self) -> None:
+        self._transaction.require_committed()
+
+    async def await_outcome(self) -> None:
+        await self._transaction.await_outcome()

@@ -165,19 +165,36 @@ def test_a_timeout_begins_at_the_commit_and_covers_all_entries() -> None:
     assert "no problems found" in output.getvalue()
 
 
-def test_all_receivers_run_although_one_fails_and_the_error_says_so() -> None:
+def test_a_failing_receiver_is_logged_and_stops_nothing(caplog: pytest.LogCaptureFixture) -> None:
     heard = []
 
     def receiver(instance: Any, **details: object) -> None:
         heard.append(instance.pk)
         raise LookupError(instance.pk)
 
-    with receiving(kv.post_save, receiver), pytest.raises(LookupError, match="was committed") as raised, kv.atomic():
+    with receiving(kv.post_save, receiver), kv.atomic():
         tickets.create(pk=1)
         tickets.create(pk=2)
         kv.on_commit(lambda: 1 / 0, robust=True)
         kv.on_commit(lambda: heard.append("callback"))
-    assert (raised.value.args, heard, stored_pks()) == ((1,), [1, 2, "callback"], [1, 2])
+    assert (heard, stored_pks()) == ([1, 2, "callback"], [1, 2])
+    assert [record.exc_info[0] for record in caplog.records] == [LookupError, LookupError, ZeroDivisionError]
+
+
+def test_the_error_of_a_callback_says_that_the_block_was_committed() -> None:
+    with pytest.raises(ZeroDivisionError, match="was committed"), kv.atomic():
+        tickets.create(pk=1)
+        kv.on_commit(lambda: 1 / 0)
+    assert stored_pks() == [1]
+
+
+def test_an_applied_block_leaves_the_error_of_a_call_to_its_reply() -> None:
+    with kv.atomic() as block:
+        tickets.create(pk=1)
+        reply = block.incr_version("missing")
+    assert stored_pks() == [1]
+    with pytest.raises(MissingKey):
+        bool(reply)
 
 
 def test_on_commit_runs_at_once_outside_and_refuses_a_coroutine_function() -> None:
@@ -413,16 +430,6 @@ def test_tasks_and_sync_to_async_join_and_lose_no_increment() -> None:
     assert heard in ([2, 3, "callback"], [3, 2, "callback"])
 
 
-def test_a_task_that_outlives_its_block_writes_on_its_own() -> None:
-    async def main() -> None:
-        with discarded():
-            task = asyncio.create_task(tickets.acreate(pk=1))
-        await task
-
-    asyncio.run(main())
-    assert stored_pks() == [1]
-
-
 def test_overlapping_inner_blocks_never_commit_in_part() -> None:
     @kv.atomic
     async def inner(pk: int, go_on: asyncio.Event, fails: bool = False) -> None:
@@ -444,7 +451,7 @@ def test_overlapping_inner_blocks_never_commit_in_part() -> None:
             async with kv.atomic():
                 unfinished = await start(1, go_on)
         go_on.set()
-        with pytest.raises(InvalidArgument, match="the write was dropped"):
+        with pytest.raises(InvalidArgument, match="block that has failed"):
             await unfinished
         go_on.clear()
         with pytest.raises(InvalidArgument, match="another task"):
@@ -516,3 +523,13 @@ def test_the_dispatch_of_an_async_view_cannot_be_decorated(rf: Any) -> None:
     with pytest.raises(NotSupported, match="has returned a coroutine"):
         asyncio.run(Sale.as_view()(rf.post("/")))  # type: ignore[arg-type]
     assert not Receipt.objects.exists()
+
+
+@pytest.mark.django_db(transaction=True)
+def test_a_block_does_not_commit_inside_a_broken_sql_transaction() -> None:
+    with pytest.raises(transaction.TransactionManagementError, match="nothing"), transaction.atomic(), kv.atomic():
+        tickets.create(pk=1)
+        transaction.set_rollback(True)
+    with transaction.atomic(), kv.atomic():
+        assert tickets.count() == 0
+        transaction.set_rollback(True)

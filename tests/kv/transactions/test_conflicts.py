@@ -15,7 +15,7 @@ from django_keyspace import kv
 from django_keyspace.exceptions import ConditionFailed, InvalidArgument, NotSupported
 from django_keyspace.kv.access import view
 from django_keyspace.store.writes.key_limit import STORED_KEY_BYTES_MAX
-from tests.kv.transactions.shop import Receipt, Stock, Ticket, discarded, outside, receiving
+from tests.kv.transactions.shop import Receipt, Stock, Ticket, discarded, outside
 from tests.support.waiting import await_condition
 
 pytestmark = pytest.mark.usefixtures("alias")
@@ -282,20 +282,21 @@ def test_retries_end(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_only_the_conflict_of_the_own_commit_is_repeated() -> None:
     runs = []
 
-    def conflict(**details: object) -> None:
-        raise kv.Conflict("of a receiver")
+    def conflict() -> None:
+        raise kv.Conflict("of a callback")
 
     @kv.atomic(retry=True)
     def sell(condition_fails: bool) -> None:
         runs.append(1)
         Receipt.objects.create()
+        kv.on_commit(conflict)
         if condition_fails:
             with cache.atomic() as block:
                 block.require_present("missing")
 
     with pytest.raises(ConditionFailed):
         sell(True)
-    with receiving(kv.post_save, conflict), pytest.raises(kv.Conflict, match="of a receiver"):
+    with pytest.raises(kv.Conflict, match="of a callback"):
         sell(False)
     assert (len(runs), Receipt.objects.count()) == (2, 1)
 

@@ -1,0 +1,138 @@
+"""The keys that a block reads on its alias."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from django.contrib.sessions.backends.cache import SessionStore
+from django.core.cache import cache, caches
+
+from django_keyspace import kv
+from django_keyspace.exceptions import NotSupported
+from tests.kv.transactions.shop import Ticket, outside
+
+tickets = Ticket.objects
+
+
+@pytest.fixture(autouse=True)
+def durable_alias(alias, settings):
+    default = settings.CACHES["default"]
+    durable = default | {"OPTIONS": default["OPTIONS"] | {"evictable": False}}
+    settings.CACHES = settings.CACHES | {"default": durable}
+    cache.prune("")
+    cache.set("left", "1", 100)
+    cache.hset("small", "field", 1)
+    cache.hset("large", mapping={f"field{number}": "x" * 100 for number in range(500)})
+
+
+def read_in_batch():
+    with cache.batch() as batch:
+        batch.get("left")
+
+
+READS = {
+    "get": (lambda: cache.get("left"), lambda: cache.set("left", "0")),
+    "get of a missing key": (lambda: cache.get("new"), lambda: cache.set("new", 0)),
+    "aget": (lambda: asyncio.run(cache.aget("left")), lambda: cache.delete("left")),
+    "get_many": (lambda: cache.get_many(["left", "new"]), lambda: cache.set("new", 0)),
+    "aget_many": (lambda: asyncio.run(cache.aget_many(["left"])), lambda: cache.delete("left")),
+    "in": (lambda: "new" in cache, lambda: cache.set("new", 0)),
+    "exists": (lambda: cache.exists("new"), lambda: cache.set("new", 0)),
+    "get_with_revision": (lambda: cache.get_with_revision("left"), lambda: cache.delete("left")),
+    "length": (lambda: cache.length("left"), lambda: cache.set("left", "10")),
+    "ttl": (lambda: cache.ttl("left"), lambda: cache.touch("left", None)),
+    "hget": (lambda: cache.hget("small", "field"), lambda: cache.hset("small", "field", 2)),
+    "hget of pages": (lambda: cache.hget("large", "field7"), lambda: cache.hset("large", "field7", "y" * 100)),
+    "sscan_iter": (lambda: list(cache.sscan_iter("new")), lambda: cache.sadd("new", 1)),
+    "batch": (read_in_batch, lambda: cache.delete("left")),
+}
+
+
+@pytest.mark.parametrize("name", READS)
+def test_a_block_conflicts_only_if_the_key_has_changed(name):
+    read, change = READS[name]
+    with kv.atomic():
+        read()
+        tickets.create(pk=1)
+        outside(lambda: cache.set("unrelated", 1))
+    with pytest.raises(kv.Conflict, match=r"The key .*, which the block had read"), kv.atomic():
+        read()
+        tickets.create(pk=2)
+        outside(change)
+    assert [ticket.pk for ticket in tickets.all()] == [1]
+
+
+def test_the_last_seat_is_sold_once():
+    cache.set("seats", 1)
+    rivals = [lambda: sell(1)]
+
+    @kv.atomic(retry=True)
+    def sell(pk):
+        if cache.get("seats") > 0:
+            if rivals:
+                outside(rivals.pop())
+            tickets.create(pk=pk)
+            with cache.atomic() as block:
+                block.decr("seats")
+
+    sell(2)
+    assert ([ticket.pk for ticket in tickets.all()], cache.get("seats")) == ([1], 0)
+
+
+@pytest.mark.parametrize(
+    "listing",
+    [
+        lambda: cache.list_keys("l"),
+        lambda: cache.keys("*"),
+        lambda: cache.count("l"),
+        lambda: list(cache.iter_keys()),
+        lambda: list(cache.iter_from("l")),
+    ],
+)
+def test_a_listing_is_refused(listing):
+    with kv.atomic(), pytest.raises(NotSupported, match="dirty_list_keys"):
+        listing()
+
+
+def test_dirty_reads_and_other_aliases_are_not_guarded():
+    with kv.atomic():
+        cache.dirty_get("left")
+        cache.dirty_list_keys("l")
+        cache.dirty_count("l")
+        caches["other"].get("new")
+        tickets.create(pk=1)
+        outside(lambda: cache.delete("left"))
+        caches["other"].set("new", 1)
+    assert tickets.count() == 1
+
+
+def test_an_evictable_alias_is_not_guarded():
+    other = caches["other"]
+    with kv.atomic(using="other"):
+        other.get("unguarded")
+        other.keys("*")
+        tickets.using("other").create(pk=1)
+        outside(lambda: other.set("unguarded", 1))
+    assert tickets.using("other").count() == 1
+
+
+def double(number):
+    return 2 * number
+
+
+def test_a_block_does_not_conflict_with_what_takes_effect_at_once():
+    doubled = cache.memoize()(double)
+    session = SessionStore()
+    session.create()
+    with kv.atomic():
+        tickets.create(pk=1)
+        assert cache.get_or_set("filled", 1) == asyncio.run(cache.aget_or_set("afilled", 1)) == 1
+        assert doubled(2) == doubled(2) == 4
+        doubled.invalidate(2)
+        reloaded = SessionStore(session.session_key)
+        reloaded["cart"] = []
+        reloaded.save()
+        with cache.lock("sale"):
+            pass
+    assert tickets.count() == 1
