@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 from django_keyspace.kv.django_internals import ModelHooks
+from django_keyspace.kv.errors import NotSupported
 
 _SAVE_HOOKS: Final = ("save_base", "_save_table", "_save_parents", "_do_insert", "_do_update")
 _FIELD_HOOKS: Final = ("get_placeholder", "get_placeholder_sql", "select_format")
@@ -17,10 +18,22 @@ def sql_hooks(model: Any) -> Iterator[tuple[str, str]]:
     # The site's classes and kv.Model, without Django's Model, which defines all these hooks.
     own_classes = model.__mro__[: model.__mro__.index(ModelHooks)]
     for hook in _SAVE_HOOKS:
+        if hook == "save_base" and model._meta.calls_save_base:
+            continue
         if any(callable(vars(cls).get(hook)) for cls in own_classes):
             yield f"{label} or one of its fields defines {hook}(), which needs a table.", "Move its code to save()."
     for field in model._meta.fields:
         yield from _sql_hooks_of_field(f"{label}.{field.name}", field)
+
+
+def save_base(obj: object, *args: object, write: Callable[[], None] | None = None, **kwargs: object) -> None:
+    """Stand in for Django's method, so that a receiver of ``class_prepared`` can run code around each save.
+
+    ``save()`` calls the receiver's wrapper with ``write``, which sends the signals and stores the object.
+    """
+    if write is None:
+        raise NotSupported("Key-value models do not support save_base. Call save().")
+    write()
 
 
 def _sql_hooks_of_field(label: str, field: Any) -> Iterator[tuple[str, str]]:

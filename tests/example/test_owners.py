@@ -38,7 +38,7 @@ assert ">json<" in client.get("/bookmarks/").text, "lost at the change of user"
 ADD_IN_ADMIN = """
 assert client.post("/admin/reader/bookmark/add/", fields).status_code == 302
 assert ">json<" in client.get("/bookmarks/").text, "it has no owner"
-assert "errornote" in client.post("/admin/reader/bookmark/add/", fields).text, "saved twice"
+assert "for json already exists" in client.post("/admin/reader/bookmark/add/", fields).text, "saved twice"
 long_note = fields | {"module": "stat", "note": "line\\r\\n" * 99 + "12345"}
 assert client.post("/admin/reader/bookmark/add/", long_note).status_code == 302, "line breaks count twice"
 

@@ -8,6 +8,7 @@ import json
 import pickle
 import uuid
 from collections.abc import Iterator
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -44,6 +45,33 @@ def test_what_needs_sql_is_refused(define: Define, body: dict[str, Any], named: 
     with pytest.raises(ConfigurationError, match=named):
         model.objects.create()
     assert "keyspace.E105" in [message.id for message in checks.run_checks() if message.obj is model]
+
+
+def test_a_hook_that_a_receiver_of_class_prepared_adds_is_refused(define: Define) -> None:
+    class Hook:
+        def contribute_to_class(self, cls: type, name: str) -> None:
+            signals.class_prepared.connect(self.patch, sender=cls)
+
+        def patch(self, sender: Any, **kwargs: object) -> None:
+            sender._do_update = lambda self: None
+
+    with pytest.raises(ConfigurationError, match="_do_update"):
+        define(hook=Hook()).objects.create()
+
+
+def test_a_model_beside_a_durable_alias_must_name_its_own(define: Define, settings: Any, tmp_path: Path) -> None:
+    def is_reported(model: type) -> bool:
+        return any(
+            message.obj is model for message in checks.run_checks(tags=["models"]) if message.id == "keyspace.E107"
+        )
+
+    cache_entry = {"BACKEND": "django_keyspace.backend.KeyspaceCache", "LOCATION": str(tmp_path / "cache")}
+    durable_entry = {"BACKEND": "django_keyspace.backend.DurableCache", "LOCATION": str(tmp_path / "records")}
+    for default, other in product([cache_entry, durable_entry], repeat=2):
+        settings.CACHES = {"default": default, "other": other}
+        assert is_reported(define()) == (default is cache_entry and other is durable_entry)
+        assert not is_reported(define(meta={"using": "default"}))
+        assert not is_reported(define(define(meta={"abstract": True, "using": "default"})))
 
 
 def test_a_child_cannot_lose_the_alias_of_its_base(define: Define) -> None:

@@ -112,7 +112,7 @@ def test_a_new_object() -> None:
         ({"tags": "{"}, "tags", "Enter a valid JSON."),
         ({"title": "Emma"}, "title", "Book with this Title already exists."),
         ({"isbn": "1"}, "isbn", "Book with this ISBN already exists."),
-        ({"pages": "5"}, "__all__", "Book with this Shelf and pages already exists."),
+        ({"pages": "5"}, "__all__", "Book with this Shelf and Pages already exists."),
         ({"title": "12", "isbn": "12"}, "__all__", "A title is no number."),
     ],
 )

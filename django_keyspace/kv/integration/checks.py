@@ -43,6 +43,26 @@ def check_model_prefixes(app_configs: Apps = None, **kwargs: object) -> list[Che
 
 
 @register(Tags.models)
+def check_unnamed_aliases(app_configs: Apps = None, **kwargs: object) -> list[CheckMessage]:
+    """Report models that live in the cache only because they name no alias, although the site has a durable one."""
+    configs = valid_configs()
+    durable_alias = next((alias for alias, config in configs.items() if not config.evictable), None)
+    if durable_alias is None or "default" not in configs or not configs["default"].evictable:
+        return []
+    return [
+        Error(
+            f"{model._meta.label} has no Meta.using, so its objects go to the cache 'default'. A backup or a move of "
+            f"{durable_alias!r} would leave them out.",
+            hint=f"Set using = {durable_alias!r} in its Meta. If it already has objects, set using = 'default'.",
+            obj=model,
+            id="keyspace.E107",
+        )
+        for model in _models(app_configs)
+        if not any(vars(cls)["_meta"].names_alias for cls in model.__mro__ if "_meta" in vars(cls))
+    ]
+
+
+@register(Tags.models)
 def check_hooks(app_configs: Apps = None, **kwargs: object) -> list[CheckMessage]:
     """Warn about receivers of ``class_prepared`` that have failed, as for lack of a table."""
     return [

@@ -259,6 +259,9 @@ class Schema:
             (database, unchanged(key, record)) for key, record in zip(self._record_keys, records, strict=True)
         ]
         pairs = [(key, (RECORD_TAG, 0, payload)) for key, payload in zip(self._record_keys, payloads, strict=True)]
+        meta = self._committed.meta
+        if not any(records) and self._codec.alias != meta.using:
+            pairs.append((placed_key(meta.schema_key, meta.using), (RECORD_TAG, 0, b"")))
         done, _ = yield from ops.atomic(conditions, [("set_many", database, pairs, None)])
         self.forget()
         return bool(done)
@@ -311,6 +314,14 @@ class Schema:
         if not state.is_verified:
             repairs.append("only a sample of the objects has been verified")
         return repairs
+
+
+def placed_key(schema_key: bytes, own_alias: str) -> bytes:
+    """Return the key which says that a model began here through ``using()``, while its ``Meta.using`` was ``own_alias``.
+
+    Without it, objects in another alias look as if a change of ``Meta.using`` had left them behind.
+    """
+    return schema_key + f"placed:{own_alias}".encode()
 
 
 def _is_marked_converted(records: Records) -> bool:

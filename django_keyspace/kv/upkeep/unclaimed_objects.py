@@ -15,6 +15,7 @@ from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.kv.access.storage import storage_of
 from django_keyspace.kv.meta_options import Options
 from django_keyspace.kv.registry import get_models
+from django_keyspace.kv.schema.index_status import placed_key
 from django_keyspace.operations import MODELS_BASE
 from django_keyspace.operations.range_scans import RangeCount, first_key_call
 from django_keyspace.store.files.folder import STATE_FILE
@@ -97,11 +98,18 @@ def hidden_objects(model: Any, list_unclaimed: Callable[[], list[Unclaimed]]) ->
 
 
 def _may_own(meta: Options, unclaimed: Unclaimed) -> bool:
-    """Return True if some objects have a model's prefix, or if most of their fields are the model's."""
-    if unclaimed.prefix == meta.prefix:
-        return True
+    """Return True if some objects may be those of a model from before a change of its alias or its name.
+
+    Either they have its prefix, and ``using()`` has not placed them there. Or no present model has their prefix, and
+    most of their fields are the model's.
+    """
     cache = keyspace_cache(unclaimed.using)
     config = cache._alias_state.config
+    if unclaimed.prefix == meta.prefix:
+        key = placed_key(meta.under(config.model_prefix).schema_key, meta.using)
+        return not cache._alias_state.safe_engine.execute("exists", MODELS_BASE + config.database, key)
+    if any(model._meta.prefix == unclaimed.prefix for model in get_models()):
+        return False
     site_prefix = f"{config.model_prefix}:" if config.model_prefix else ""
     record_prefix = f"r{site_prefix}{unclaimed.prefix}\0".encode()
     call = ("list", MODELS_BASE + config.database, record_prefix, b"", False, True, 1, True)

@@ -111,7 +111,7 @@ class Tools(TestCase):
         with mock.patch.object(ItemAdmin, "save_model", save_late):
             for url, data in ((ADMIN + "add/", {"name": "z", "count": 77}), (ADMIN, rows)):
                 page = self.client.post(url, data)
-                self.assertContains(page, "another one has the same name.", 1)
+                self.assertContains(page, "Item with this Name already exists.", 1)
                 self.assertContains(page, 'value="77"')
                 self.assertNotContains(page, "name=&#x27;c&#x27;")
         self.assertNotContains(page, "Another user")

@@ -120,3 +120,26 @@ def test_a_new_alias(settings: Any, tmp_path: Path) -> None:
     run("--keep", "changed.item")
     migrate()
     assert define().objects.count() == 1
+
+
+def test_a_model_that_is_used_only_through_using_has_not_moved(settings: Any, tmp_path: Path) -> None:
+    entries = {name: settings.CACHES["default"] | {"LOCATION": str(tmp_path / name)} for name in ("west", "east")}
+    settings.CACHES = settings.CACHES | entries
+    define().objects.using("west").create()
+    migrate()
+    define({"using": "west"})
+    migrate()
+    define({"using": "east"})
+    assert "Meta.using = 'west'" in refusal()
+
+
+def test_the_copy_that_a_moved_model_has_left_belongs_to_no_other(settings: Any, tmp_path: Path) -> None:
+    settings.CACHES = settings.CACHES | {"new": settings.CACHES["default"] | {"LOCATION": str(tmp_path / "new")}}
+    define({"app_label": "notes"}, name=text()).objects.create()
+    moved = define({"app_label": "notes", "using": "new"}, name=text())
+    try:
+        moved.objects.create()
+        define(name=text(), author=text())
+        migrate()
+    finally:
+        registry.forget(moved)
