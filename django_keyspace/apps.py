@@ -12,8 +12,11 @@ class KeyspaceConfig(AppConfig):
     verbose_name = "Keyspace"
 
     def ready(self) -> None:
-        """Register the system checks, and the hooks that isolate tests."""
+        """Register the system checks, the hooks that isolate tests, and the models of the task backend if it is used."""
         from django_keyspace.checks import tags  # noqa: F401 - the package registers the other checks
+        from django_keyspace.task_entries import tasks_alias
         from django_keyspace.testing import hooks
 
         hooks.install()
+        if tasks_alias() is not None:
+            from django_keyspace.task_backend import models  # noqa: F401

@@ -1,0 +1,123 @@
+"""Finds tasks in the index, at a cost that does not depend on their number.
+
+A *lane* is the entries with one status, backend, queue and rank, in the order of ``due_us``. A query that filters by
+``due_us`` would pass every deferred task of a higher priority. This module reads only the beginning of each lane.
+"""
+
+from __future__ import annotations
+
+import random
+from bisect import bisect_left
+from collections.abc import Iterator, Sequence
+from typing import Final, NamedTuple
+
+from django_keyspace.kv.access.storage import Storage
+from django_keyspace.operations import ops
+from django_keyspace.operations.ordered_encoding import end_of_prefix, ordered, read_ordered, read_ordered_all
+from django_keyspace.task_backend.models import INDEX_FIELDS, READY, now_us
+
+_PAGE_ROWS_MIN: Final = 8
+_WINDOW_MAX: Final = 128
+_WINDOW_SHRINKAGE: Final = 0.95
+"""With this factor, about one claim in fifteen is lost, however many workers race."""
+
+
+class Lane(NamedTuple):
+    """The first entries of a lane.
+
+    Attributes:
+        prefix: what they begin with. After it, each has the task's ``due_us`` and its key.
+    """
+
+    prefix: bytes
+    rank: int
+    entries: list[bytes]
+
+    def due_us_of(self, entry: bytes) -> int:
+        due_us: int = read_ordered(entry, len(self.prefix))[0]
+        return due_us
+
+    def key_of(self, entry: bytes) -> bytes:
+        _, key_position = read_ordered(entry, len(self.prefix))
+        return entry[key_position:]
+
+    def due_entries(self, moment_us: int) -> list[bytes]:
+        return self.entries[: bisect_left(self.entries, self.prefix + ordered(moment_us + 1))]
+
+
+class TaskIndex:
+    """The committed entries of the tasks' index."""
+
+    def __init__(self, storage: Storage) -> None:
+        self._storage = storage
+        self._prefix = storage.meta.indexes[",".join(INDEX_FIELDS)].prefix
+
+    def lanes(self, values: Sequence[str], rows: int, due_by_us: int | None = None) -> Iterator[Lane]:
+        """Yield the lanes whose first fields have some values, each with its first entries, and at most ``rows`` of them.
+
+        With ``due_by_us``, yield only the first lane of each queue that has an entry due by then, with its due entries.
+        """
+        prefix = self._prefix + b"".join(map(ordered, values))
+        start = prefix
+        has_more = True
+        while has_more:
+            page = ops.list_page(self._storage.database, prefix, start, False, True, max(rows, _PAGE_ROWS_MIN), False)
+            entries, has_more = self._storage._run(page)
+            position = 0
+            while position < len(entries):
+                queue_prefix, lane = self._lane_at(entries, position, rows)
+                if due_by_us is not None:
+                    lane = lane._replace(entries=lane.due_entries(due_by_us))
+                if lane.entries:
+                    yield lane
+                skips_queue = due_by_us is not None and lane.entries
+                start = _end_of(queue_prefix if skips_queue else lane.prefix)
+                position = bisect_left(entries, start)
+            # A queue's prefix may be all that was asked for.
+            has_more = has_more and start.startswith(prefix)
+
+    def _lane_at(self, entries: list[bytes], position: int, rows: int) -> tuple[bytes, Lane]:
+        """Return the lane that begins at a position of a page, after the prefix of its queue."""
+        entry = entries[position]
+        _, queue_end = read_ordered_all(entry, INDEX_FIELDS.index("rank"), len(self._prefix))
+        rank, lane_end = read_ordered(entry, queue_end)
+        lane_prefix = entry[:lane_end]
+        end = min(bisect_left(entries, _end_of(lane_prefix)), position + rows)
+        return entry[:queue_end], Lane(lane_prefix, rank, entries[position:end])
+
+
+def _end_of(prefix: bytes) -> bytes:
+    return end_of_prefix(prefix) or b"\xff"  # never None, since entries begin with a letter
+
+
+class Picker:
+    """Chooses the task that a worker tries to claim next.
+
+    Workers that all chose the oldest task would mostly lose it to each other. So the choice is random within a *window*
+    of the oldest tasks of the highest priority. The window grows with each loss, and a lone worker keeps the order.
+
+    Arguments:
+        queue_names: None for all queues.
+    """
+
+    def __init__(self, storage: Storage, backend: str, queue_names: Sequence[str] | None) -> None:
+        self._index = TaskIndex(storage)
+        self._scopes = [(READY, backend)] if queue_names is None else [(READY, backend, name) for name in queue_names]
+        self._window = 1.0
+        self._random = random.Random()  # tasks may seed the global generator
+
+    def pick(self) -> bytes | None:
+        """Return the key of a due task, or None if there is none."""
+        moment_us = now_us()
+        lanes = [lane for scope in self._scopes for lane in self._index.lanes(scope, int(self._window), moment_us)]
+        if not lanes:
+            self._window = 1.0
+            return None
+        lane = min(lanes, key=lambda lane: (lane.rank, lane.due_us_of(lane.entries[0])))
+        return lane.key_of(self._random.choice(lane.entries))
+
+    def note_win(self) -> None:
+        self._window = max(self._window * _WINDOW_SHRINKAGE, 1.0)
+
+    def note_loss(self) -> None:
+        self._window = min(self._window * 2, _WINDOW_MAX)

@@ -1,0 +1,111 @@
+"""The stored form of tasks and schedules. Only sites that use the backend import this module.
+
+Workers of two releases share these objects. A new index would need ``keyspace_reindex``, so the one index stays as it is.
+Moments that workers compare are microseconds since the epoch, which mean the same under every ``TIME_ZONE``.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import Any, Final
+
+from django.db import models
+from django.tasks import TaskResultStatus
+
+import django_keyspace.kv  # noqa: F401 - before its submodules, or two importing threads can deadlock
+from django_keyspace.kv.model import Model
+from django_keyspace.task_entries import tasks_alias
+
+READY: Final = "READY"
+RUNNING: Final = "RUNNING"
+FAILED: Final = "FAILED"
+SUCCESSFUL: Final = "SUCCESSFUL"
+
+INDEX_FIELDS: Final = ("status", "backend", "queue_name", "rank", "due_us")
+
+
+def now_us() -> int:
+    """Return the wall clock's microseconds since the epoch."""
+    return time.time_ns() // 1000
+
+
+def microseconds(seconds: float) -> int:
+    """Convert a duration or a timestamp."""
+    return round(seconds * 1_000_000)
+
+
+class StoredTask(Model):
+    """A task with its result.
+
+    Attributes:
+        id: a UUID that begins with the time of enqueuing.
+        path: the dotted path of the ``Task``.
+        args, kwargs, return_value: JSON text, which unlike a ``JSONField`` takes any integer and any string.
+        rank: the negated priority.
+        due_us: when a ready task may start, when a running one's lease ends, and when a finished one ended.
+        claim: the random token of the latest attempt. It is empty if that attempt was taken from its worker.
+        is_overdue: the attempt's lease has ended once without a renewal.
+        failures, losses: how many attempts have raised, and how many have lost their workers.
+        unknown_since_us: since when workers have been unable to import the task.
+    """
+
+    id: Any = models.TextField(primary_key=True)
+    path: Any = models.TextField("task")
+    args: Any = models.TextField()
+    kwargs: Any = models.TextField()
+    backend: Any = models.TextField()
+    queue_name: Any = models.TextField("queue")
+    rank: Any = models.IntegerField()
+    run_after: Any = models.DateTimeField(null=True)
+
+    status: Any = models.TextField(choices=TaskResultStatus.choices, default=READY)
+    enqueued_at: Any = models.DateTimeField()
+    started_at: Any = models.DateTimeField(null=True)
+    last_attempted_at: Any = models.DateTimeField(null=True)
+    finished_at: Any = models.DateTimeField(null=True)
+    return_value: Any = models.TextField(null=True)
+    errors: Any = models.JSONField(default=list)
+    worker_ids: Any = models.JSONField(default=list)
+
+    due_us: Any = models.BigIntegerField()
+    claim: Any = models.TextField(default="")
+    is_overdue: Any = models.BooleanField(default=False)
+    failures: Any = models.IntegerField(default=0)
+    losses: Any = models.IntegerField(default=0)
+    unknown_since_us: Any = models.BigIntegerField(null=True)
+
+    class Meta:
+        """The admin offers no way to add a task."""
+
+        app_label = "django_keyspace"
+        using = tasks_alias() or "default"
+        indexes = [INDEX_FIELDS]
+        default_permissions = ("view", "change", "delete")
+        verbose_name = "task"
+
+    def __str__(self) -> str:
+        return f"{self.path} ({self.id})"
+
+    @property
+    def first_due_us(self) -> int:
+        """The task's original place among those of its priority."""
+        moments = filter(None, [self.enqueued_at, self.run_after])
+        return microseconds(max(moment.timestamp() for moment in moments))
+
+
+class StoredSchedule(Model):
+    """When a schedule of the settings last fired, or else when a worker first saw its expression."""
+
+    backend: Any = models.TextField()
+    name: Any = models.TextField()
+    cron: Any = models.TextField()
+    fired_us: Any = models.BigIntegerField()
+
+    class Meta:
+        """Schedules have no page in the admin."""
+
+        app_label = "django_keyspace"
+        using = tasks_alias() or "default"
+        key = ("backend", "name")
+        default_permissions = ()
+        verbose_name = "schedule"

@@ -1,0 +1,151 @@
+"""Claims due tasks and runs them, one at a time. ``run_tasks()`` uses this as it is, and the worker builds on it."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from django.tasks import TaskResult
+from django.utils.crypto import get_random_string
+
+from django_keyspace.exceptions import KeyspaceError, NoSpace, NotSupported, ValueTooLarge
+from django_keyspace.kv.access.choice import access_to
+from django_keyspace.kv.access.storage import storage_of
+from django_keyspace.kv.access.store_access import StoreAccess
+from django_keyspace.task_backend.attempts import Attempt, announce
+from django_keyspace.task_backend.index import Picker
+from django_keyspace.task_backend.models import StoredTask
+from django_keyspace.task_backend.options import Options
+from django_keyspace.task_backend.room import Room
+from django_keyspace.task_backend.transitions import Claim, Ending, Outcome, Transition, write
+
+logger = logging.getLogger("django_keyspace.tasks")
+
+
+class Runner:
+    """Runs the tasks of one entry of ``TASKS`` in the caller's thread.
+
+    Arguments:
+        sender: the backend's class, for signals.
+        queue_names: None for all queues.
+
+    Attributes:
+        worker_id: what ``TaskResult.worker_ids`` shows.
+        claims: those whose leases need renewal.
+        attempt_count: how many tasks it has started.
+    """
+
+    def __init__(self, options: Options, sender: type, queue_names: Sequence[str] | None = None) -> None:
+        self.options = options
+        self.sender = sender
+        self.storage = storage_of(StoredTask, options.alias)
+        if type(access_to(self.storage)) is not StoreAccess:
+            raise NotSupported("Tasks cannot run inside kv.atomic(). Run them after the block has committed.")
+        self.room = Room(self.storage)
+        self.worker_id = get_random_string(32)
+        self.claims: tuple[Claim, ...] = ()
+        self.attempt_count = 0
+        self._picker = Picker(self.storage, options.backend, queue_names)
+
+    def wants_task(self) -> bool:
+        """Return whether to claim another task."""
+        return True
+
+    def wait_out(self, error: KeyspaceError) -> None:
+        """Deal with an error of the store. If this returns, the call is repeated."""
+        raise error
+
+    def run_attempt(self, attempt: Attempt) -> Outcome:
+        """Call a task."""
+        return attempt.run()
+
+    def run_due_tasks(self) -> Iterator[TaskResult[Any, Any]]:
+        """Run tasks until none is due or wanted, and yield the result of each attempt."""
+        next_claim = None
+        while (claim := self._claim_task(next_claim)) and claim.task:
+            attempt = Attempt(claim.task, self.sender)
+            ending = Ending(claim, self.run_attempt(attempt))
+            self.attempt_count += attempt.task is not None
+            next_claim = self._end_attempt(claim, attempt, ending)
+            if ending.task is None:
+                logger.warning(
+                    "Task id=%s path=%s was deleted or taken from this worker, so the outcome of this attempt is dropped",
+                    attempt.stored.id,
+                    attempt.stored.path,
+                    exc_info=ending.outcome.error,
+                )
+            elif result := announce(ending.task, attempt.task, ending.outcome.error, self.sender):
+                yield result
+
+    def _claim_task(self, claim: Claim | None) -> Claim | None:
+        """Return a stored claim, or None if no task is due or wanted. ``claim`` has been tried already, if it is given."""
+        while claim is None or claim.task is None:
+            if not self.wants_task():
+                return None
+            try:
+                claim = claim or self._pick()
+                if claim is None:
+                    return None
+                self.write_with_room([claim])
+            except KeyspaceError as error:
+                self.wait_out(error)
+                continue  # with the same claim, which may have been stored
+            if claim.task is None:
+                self._picker.note_loss()
+                claim = None
+        self._picker.note_win()
+        self.claims = (claim,)
+        return claim
+
+    def _pick(self) -> Claim | None:
+        """Return a claim for a due task, which is yet to be written."""
+        while key := self._picker.pick():
+            (record,) = self.storage._run(self.storage.committed.read_many([key]))
+            if record is not None:
+                claim = Claim(key, record, self.worker_id)
+                if claim.is_possible(self.storage.codec.instance(record)):
+                    return claim
+            self._picker.note_loss()
+        return None
+
+    def _end_attempt(self, claim: Claim, attempt: Attempt, ending: Ending) -> Claim | None:
+        """Store an outcome. Returns a claim for the next task if one is stored, or may be.
+
+        Fast path: both share one commit, which halves a busy worker's syncs.
+        """
+        next_claim = None
+        try:
+            next_claim = self._pick() if self.wants_task() else None
+            if next_claim is not None and next_claim.key == claim.key:  # it was rescued from this very worker
+                next_claim = None
+            write(self.storage, self.options, [ending] if next_claim is None else [ending, next_claim])
+            if next_claim is not None and next_claim.task is None:
+                self._picker.note_loss()
+                next_claim = None
+        except KeyspaceError:  # it recurs in the single writes, which deal with it
+            self._end_alone(attempt, ending)
+        self.claims = () if next_claim is None else (next_claim,)
+        return next_claim
+
+    def _end_alone(self, attempt: Attempt, ending: Ending) -> None:
+        while ending.task is None:
+            try:
+                self.write_with_room([ending])
+                return
+            except (NoSpace, ValueTooLarge) as refusal:
+                if smaller_outcome := attempt.smaller(ending.outcome, refusal):
+                    ending.outcome = smaller_outcome
+                else:
+                    self.wait_out(refusal)
+            except KeyspaceError as error:
+                self.wait_out(error)
+
+    def write_with_room(self, transitions: Sequence[Transition]) -> None:
+        """Write transitions, and make room for them in a full store. Raises NoSpace if there is none to make."""
+        while True:
+            try:
+                return write(self.storage, self.options, transitions)
+            except NoSpace:
+                if not self.room.make():
+                    raise

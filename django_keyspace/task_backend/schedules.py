@@ -1,0 +1,48 @@
+"""Fires a schedule once across all workers. The task commits with the time of the firing, so there is no leader."""
+
+from __future__ import annotations
+
+import contextlib
+
+from django_keyspace import kv
+from django_keyspace.task_backend.cron import Schedule, next_moment_s
+from django_keyspace.task_backend.models import StoredSchedule, now_us
+from django_keyspace.task_backend.options import Options
+
+
+class Scheduler:
+    """One worker's part in a schedule."""
+
+    def __init__(self, options: Options, schedule: Schedule) -> None:
+        self._options = options
+        self._schedule = schedule
+        self._next_s: float | None = None
+
+    def fire_if_due(self) -> float:
+        """Enqueue the task if a moment has come since the last firing. Returns the seconds until the next moment."""
+        if self._next_s is None or self._next_s <= now_us() / 1_000_000:
+            # After a conflict, another worker has been faster, and the next call reads what it has stored.
+            with contextlib.suppress(kv.Conflict):
+                with kv.atomic(using=self._options.alias):
+                    next_s = self._fire()
+                self._next_s = next_s
+        return max((self._next_s or 0) - now_us() / 1_000_000, 0)
+
+    def _fire(self) -> float:
+        """Compare the stored schedule with the clock, and act on that. Returns the timestamp of the next moment."""
+        schedule = self._schedule
+        key = {"backend": self._options.backend, "name": schedule.name}
+        stored = StoredSchedule.objects.using(self._options.alias).filter(**key).first()
+        moment_us = now_us()
+        # A new expression has missed nothing. Only a worker's first look counts, or the old and the new workers of
+        # a deploy would keep resetting each other's schedule.
+        if stored is not None and (self._next_s is not None or stored.cron == schedule.cron):
+            due_s = next_moment_s(schedule.cron, stored.fired_us / 1_000_000)
+            if due_s > moment_us / 1_000_000:
+                return due_s
+            schedule.task.enqueue(*schedule.args, **schedule.kwargs)
+        stored = stored or StoredSchedule(**key)
+        stored.cron = schedule.cron
+        stored.fired_us = moment_us
+        stored.save(using=self._options.alias)
+        return next_moment_s(schedule.cron, moment_us / 1_000_000)
