@@ -35,9 +35,9 @@ from django_keyspace.backend import DurableCache, KeyspaceCache
 from django_keyspace.node.process import free_ports
 
 TITLES = {
-    "folder": 'Folder, `"evictable": False`',
-    "folder-commit": "Folder, `DurableCache`",
-    "node": 'Node, `"evictable": False`',
+    "folder": "Folder",
+    "folder-commit": 'Folder, `"durability": "commit"`',
+    "node": "Node",
     "port": "Node, Redis port",
     "sqlite": "SQLite, WAL, `synchronous=full`",
     "redis": "Redis, `appendfsync always`",
@@ -117,7 +117,7 @@ def make_subject(name: str, workspace: Workspace, stack: ExitStack) -> Subject:
     if name == "folder":
         return cache_subject(KeyspaceCache(str(workspace.folder(name)), NON_EVICTABLE))
     if name == "folder-commit":
-        return cache_subject(DurableCache(str(workspace.folder(name)), {}))
+        return cache_subject(DurableCache(str(workspace.folder(name)), {"OPTIONS": {"durability": "commit"}}))
     if name == "sqlite":
         return sqlite_subject(workspace.folder(name) / "db.sqlite3")
     if name == "redis":

@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator
 from ctypes import byref
 from ctypes.wintypes import BOOL, DWORD, HANDLE, LPCWSTR, LPVOID
 from functools import cache, partial
+from io import FileIO
 from typing import Any, Final, TypeVar
 
 from django_keyspace._utils.volumes import UNLIMITED_BYTES
@@ -250,7 +251,8 @@ _WHOLE_FILE: Final = 2**60
 """The byte that stands for a whole file. Locks are mandatory here, so it lies beyond any content."""
 
 
-def flock(descriptor: int, operation: int, /) -> None:
+def flock(file: int | FileIO, operation: int, /) -> None:
+    descriptor = file if isinstance(file, int) else file.fileno()
     if descriptor < 0:
         raise ValueError("The file is closed.")
     handle = msvcrt.get_osfhandle(descriptor)

@@ -89,7 +89,7 @@ def test_a_node_on_another_machine_without_tls(check: Any) -> None:
 def test_harmless_variants_are_silent(check: Any) -> None:
     assert check(signed=False, serializer="json") == []
     assert check(evictable=False, durability="commit") == []
-    assert check("keyspace://127.0.0.1:1/0", evictable=False) == []
+    assert check("keyspace://127.0.0.1:1,127.0.0.1:2/0", evictable=False) == []
 
 
 def upper(key: str) -> str:

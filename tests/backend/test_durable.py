@@ -1,4 +1,4 @@
-"""``DurableCache`` is the same as a ``KeyspaceCache`` with three settings."""
+"""``DurableCache`` is the same as a ``KeyspaceCache`` with two settings."""
 
 from __future__ import annotations
 
@@ -13,13 +13,12 @@ from django_keyspace.backend.aliases import alias_config, entry_config
 from django_keyspace.checks import check_aliases
 from django_keyspace.exceptions import NotSupported
 from django_keyspace.testing import isolated_caches
-from django_keyspace.tools.cluster.alias_locations import asks_for_commit
 
 SHORT = {"BACKEND": "django_keyspace.backend.DurableCache"}
 LONG = {
     "BACKEND": "django_keyspace.backend.KeyspaceCache",
     "TIMEOUT": None,
-    "OPTIONS": {"evictable": False, "durability": "commit"},
+    "OPTIONS": {"evictable": False},
 }
 
 
@@ -37,15 +36,16 @@ def test_a_site_can_switch_between_the_forms(location: str, settings: Any) -> No
             cache.clear()
         assert list(map(cache.ttl, cache.list_keys("order:"))) == [None] * number
         messages = [message.id for message in check_aliases()]
-        seen.append((alias_config("default"), entry_config("default"), asks_for_commit("default"), messages))
+        seen.append((alias_config("default"), entry_config("default"), messages))
     assert seen == seen[:1] * 4
 
 
 @pytest.mark.parametrize(
     ("given", "expected"),
     [
-        ({"TIMEOUT": 60, "OPTIONS": None}, (60, False, "commit")),
-        ({"OPTIONS": {"evictable": True}}, (None, True, "commit")),
+        ({"TIMEOUT": 60, "OPTIONS": None}, (60, False, "auto")),
+        ({"OPTIONS": {"evictable": True}}, (None, True, "auto")),
+        ({"OPTIONS": {"durability": "commit"}}, (None, False, "commit")),
         ({"OPTIONS": {"durability": "interval"}}, (None, False, "interval")),
         ({"OPTIONS": {"DURABILITY": "none", "EVICTABLE": "true"}}, (None, True, "none")),
     ],
@@ -53,8 +53,18 @@ def test_a_site_can_switch_between_the_forms(location: str, settings: Any) -> No
 def test_explicit_settings_win(store_folder: Path, settings: Any, given: dict[str, Any], expected: object) -> None:
     settings.CACHES = {"default": SHORT | {"LOCATION": store_folder} | given}
     config = alias_config("default")
-    assert (caches["default"].default_timeout, config.evictable, config.store.durability) == expected
+    assert (caches["default"].default_timeout, config.evictable, config.durability) == expected
     assert entry_config("default") == config
+
+
+def test_it_shares_a_folder_with_a_cache(store_folder: Path, settings: Any) -> None:
+    cache = {"BACKEND": LONG["BACKEND"], "LOCATION": store_folder}
+    settings.CACHES = {"default": cache, "records": SHORT | {"LOCATION": store_folder, "KEY_PREFIX": "records"}}
+    assert "keyspace.E005" not in [message.id for message in check_aliases()]
+    caches["default"].set("page", 1)
+    caches["records"].set("order", 2)
+    caches["default"].clear()
+    assert (caches["default"].get("page"), caches["records"].get("order")) == (None, 2)
 
 
 def test_an_isolated_alias_stays_durable(store_folder: Path, settings: Any) -> None:

@@ -178,9 +178,9 @@ def test_a_folder_that_is_open_with_other_options(store_folder: Path) -> None:
     assert Client(store_folder).get("k") == "v"  # uses the options of the open store
 
 
-def test_folder_defaults_to_commit_durability(store_folder: Path) -> None:
+def test_a_folder_gets_the_options_of_a_default_alias(store_folder: Path) -> None:
     Client(store_folder).set("k", "v")
-    assert open_store(store_folder).options.durability == "commit"
+    assert open_store(store_folder).options.durability == "interval"
 
 
 def test_a_folder_that_cannot_be_opened(tmp_path: Path) -> None:

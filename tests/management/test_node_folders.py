@@ -42,7 +42,7 @@ def test_clients_are_sent_to_the_address(data: Path, settings: Any) -> None:
     files = sorted(os.listdir(data))
     with pytest.raises(KeyspaceError, match=ADDRESS), closing(KyotoTycoon(str(data))) as client:
         client.get("invoice")
-    settings.CACHES = {"default": alias_at(data, durability="commit")}
+    settings.CACHES = {"default": alias_at(data, durability="auto")}
     with pytest.raises(ForeignStore, match=ADDRESS):
         cache.set("invoice", 1)
     assert ADDRESS in str(run("keyspace_status").error)

@@ -97,10 +97,14 @@ class Syncs:
         # After a failed sync, Linux takes the pages for written. They reach the disk only if they are written again.
         self.skipped: dict[int, bytes] = {}
 
-    def of_descriptor(self, descriptor: int) -> None:
-        path = Path(os.readlink(f"/proc/self/fd/{descriptor}"))
-        if path.name == DATA_FILE:  # only the repair syncs it this way, once it has written all pages
+    def fsync(self, descriptor: int) -> None:
+        # Only the repair syncs the data this way, once it has written all pages.
+        if os.readlink(f"/proc/self/fd/{descriptor}").endswith(DATA_FILE):
             self.skipped.clear()
+        self.fdatasync(descriptor)
+
+    def fdatasync(self, descriptor: int) -> None:
+        path = Path(os.readlink(f"/proc/self/fd/{descriptor}"))
         self.sync(path / STATE_FILE if path.is_dir() else path)  # the state file changes by a rename
 
     def sync(self, path: Path) -> None:
@@ -147,8 +151,8 @@ class Lmdb:
 def replace_syncs(folder: Path, patch: Callable[[Any, str, Any], None] = setattr) -> None:
     """Send this process's syncs to the disk in a folder. A test passes ``monkeypatch.setattr`` as ``patch``."""
     syncs = Syncs(folder)
-    patch(os, "fsync", syncs.of_descriptor)
-    patch(os, "fdatasync", syncs.of_descriptor)
+    patch(os, "fsync", syncs.fsync)
+    patch(os, "fdatasync", syncs.fdatasync)
     open_lmdb = environment.lmdb.open
     patch(environment.lmdb, "open", lambda *args, **kwargs: Lmdb(open_lmdb(*args, **kwargs), syncs))
 

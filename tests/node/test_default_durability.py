@@ -32,7 +32,7 @@ from django_keyspace.node.process import free_ports
 from django_keyspace.node.state.data_folder import STORE_FOLDER
 from django_keyspace.operations import MODELS_BASE
 from django_keyspace.store import Store, StoreOptions, open_store
-from django_keyspace.store.files.folder import DATA_FILE, FAILED_SYNC_FILE
+from django_keyspace.store.files.folder import DATA_FILE, FAILED_SYNC_FILE, UNSYNCED_FILE
 from django_keyspace.store.stores.registry import forget_store
 from tests.node.simulated_disk import Disk, replace_syncs, running_on_a_disk
 from tests.store.helpers import val
@@ -60,11 +60,9 @@ class Site:
         return KeyspaceCache(self.location, {"OPTIONS": {"timeout_ms": 60_000, **options}, "KEY_FUNCTION": bare_key})
 
     def tycoon(self, **options: Any) -> KyotoTycoon:
-        self.alias()  # or a client in a folder would open the store with "commit"
         return KyotoTycoon(self.location, timeout=60, **options)
 
     def keyspace_client(self, **options: Any) -> keyspace.Client:
-        self.alias()
         return keyspace.Client([self.disk.node.address] if self.ports else self.location, raise_errors=True, **options)
 
     def redis(self) -> closing[redis.Redis]:
@@ -81,6 +79,7 @@ class Site:
         writers: dict[str, Write] = {
             "model": self.save_object,
             "alias": lambda key: records.set(key, 1),
+            "DurableCache": lambda key: DurableCache(self.location, {"KEY_FUNCTION": bare_key}).set(key, 1),
             "async": lambda key: asyncio.run(records.aset(key, 1)),
             "collection": lambda key: records.rpush(key, 1),
             "tycoon": lambda key: self.tycoon().set(key, "1"),
@@ -114,10 +113,12 @@ class Site:
     def keys_after_a_power_cut(self, *, with_failure_noted: bool = False) -> set[str]:
         folder = self.disk.folder.parent / uuid.uuid4().hex
         self.disk.copy_after_a_power_cut(folder)
+        original = self.disk.node.data / STORE_FOLDER if self.ports else Path(self.location)
+        if (original / UNSYNCED_FILE).exists():
+            shutil.copy(original / UNSYNCED_FILE, folder)
         if with_failure_noted:
-            original = self.disk.node.data / STORE_FOLDER if self.ports else Path(self.location)
             shutil.copy(original / FAILED_SYNC_FILE, folder)
-        store = Store(str(folder), StoreOptions(keeps_checkpoint=bool(self.ports)))
+        store = Store(str(folder), StoreOptions(is_single_node=bool(self.ports)))
         try:
             return store.read_transaction("list", all_keys)
         finally:
@@ -187,6 +188,22 @@ def test_no_acknowledged_write_is_lost_in_a_hundred_power_cuts(site: Site) -> No
             is_over.set()
     assert [writer.exception() for writer in running] == [None] * len(running)
     assert {key.partition(":")[0] for key in promised} == set(writers)
+
+
+def test_the_log_reports_a_loss_only_after_a_write_that_did_not_wait(
+    site: Site, caplog: pytest.LogCaptureFixture
+) -> None:
+    def log_after_a_power_cut() -> str:
+        caplog.clear()
+        site.keys_after_a_power_cut()
+        return caplog.text
+
+    site.alias(evictable=False).set("order", 1)
+    site.alias().set("page", 1)
+    log = log_after_a_power_cut()
+    assert "has every durable write that had returned" in log and "lost" not in log
+    site.alias(evictable=False, durability="interval").set("visit", 1)
+    assert "writes with the durability 'interval' are lost" in log_after_a_power_cut()
 
 
 def test_each_way_in_syncs_its_own_write(site: Site) -> None:

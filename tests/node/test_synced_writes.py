@@ -22,7 +22,6 @@ from django_keyspace.exceptions import (
     NoConnection,
     NoSpace,
     StorageError,
-    UncleanStore,
     UnknownOutcome,
 )
 from django_keyspace.node.state.data_folder import STORE_FOLDER
@@ -207,10 +206,7 @@ def test_a_node_starts_on_a_failing_disk_and_is_critical_until_it_works(disk: Di
     await_condition(lambda: after_a_power_cut(disk) == {"before": 1, "during": 2}, what="the checkpoint does not move")
 
 
-def test_other_programs_advise_a_default_node_after_a_failed_sync(
-    disk: Disk, tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    advice = "only a node with the default --durability"
+def test_other_programs_use_a_nodes_checkpoint_after_a_failed_sync(disk: Disk, tmp_path: Path) -> None:
     durable(disk).set("before", 1)
     with disk.suffering("fail"):
         with pytest.raises(UnknownOutcome, match="could not sync"):
@@ -220,14 +216,13 @@ def test_other_programs_advise_a_default_node_after_a_failed_sync(
     reader = DurableCache(str(folder), {})
     assert reader.get("before") == 1
     reader.shutdown()
-    assert advice in caplog.text
 
     shutil.rmtree(folder)
     disk.copy_after_a_power_cut(folder)
     (folder / FAILED_SYNC_FILE).touch()
-    with pytest.raises(UncleanStore, match=advice):
-        reader.get("before")
-    assert advice in run("keyspace_salvage", disk.node.data, "--to", tmp_path / "salvaged").out
+    assert "No damage was found" in run("keyspace_salvage", disk.node.data, "--to", tmp_path / "salvaged").out
+    assert reader.get_many(["before", "during"]) == {"before": 1}
+    reader.shutdown()
     disk.node.start()
     assert durable(disk).get_many(["before", "during"]) == {"before": 1}
 

@@ -12,7 +12,6 @@ from django_keyspace.backend.aliases import valid_configs
 from django_keyspace.management.base import KeyspaceCommand, Options
 from django_keyspace.node.state.data_folder import STORE_FOLDER
 from django_keyspace.protocol.locations import find_folder
-from django_keyspace.store.files.node_folder import default_node_advice
 from django_keyspace.store.repair.salvage import Report, salvage
 from django_keyspace.tools.output.tables import counted
 
@@ -76,14 +75,14 @@ def _report_sentences(report: Report, source: str, target: str) -> Iterator[str]
     if report.unlinked:
         yield f"Found {counted(report.unlinked, 'record')} only by searching the file. Deleted records may be among them."
     if report.from_checkpoint:
-        yield "The copy is of the store's last checkpoint. Writes of about the last second may be missing."
+        yield "The copy is of the store's last checkpoint."
+    if report.lacks_writes:
+        yield "Writes of about the last second may be missing, if they had the durability 'interval'."
     if report.exact:
         yield "No damage was found: the copy is a consistent state of the store."
     else:
         yield "Records may be missing or outdated, and atomic blocks may be incomplete."
         yield "Check the data before you rely on it, and discard sessions: ended ones may be back."
-    if report.needs_default_node:
-        yield f"{default_node_advice(source)} Use this copy only if that fails."
     yield f"To use it, move {source} aside and put {target} in its place."
     if report.model_records and not report.exact:
         yield "Then repair the indexes: python manage.py keyspace_check_models --fix"

@@ -101,7 +101,7 @@ _BASICS: Final = (
         "WORD",
         DURABILITY_DEFAULT,
         "Which writes reach the disk before they are acknowledged. auto: those of non-evictable records. commit: all. "
-        "interval: only those of aliases and clients with the durability commit; the others follow within a second. "
+        "interval: only those of durable aliases, and of clients with the durability commit; the others follow within a second. "
         "none: no write. All of them survive a crash of the process.",
         choices=DURABILITIES,
     ),

@@ -263,7 +263,7 @@ class NodeConfig:
     def standalone_store_options(self) -> StoreOptions:
         """Like :meth:`store_options`, for a node that is not part of a cluster."""
         options = self.store_options()
-        return replace(options, keeps_checkpoint=options.durability == "interval")
+        return replace(options, is_single_node=options.durability == "interval")
 
 
 def format_address(host: str, port: int) -> str:

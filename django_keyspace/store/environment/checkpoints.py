@@ -12,34 +12,31 @@ therefore marks the state file dirty before it commits, which *withdraws* the ch
 argument. Only stores with non-evictable records (``keeps_records``) have checkpoints.
 
 Acknowledged writes depend on the checkpoint. So while the disk fails its syncs, a store keeps the last one, and refuses the
-writes that need a new one. A folder withdraws it and goes on writing only if it cannot tell that the checkpoint is older than
-the failure, or cannot write the checkpoint's file. With the option ``keeps_checkpoint``, a store never does.
+writes that need a new one. A saved checkpoint can be trusted even then: its writer has synced without an error, Linux reports a
+failed write to each descriptor, and an error that a descriptor has reported earlier is on record until the data is rewritten.
+
+Durable writers take their checkpoints side by side, without the writer lock. A signal handler may raise or write at any line.
 """
 
 from __future__ import annotations
 
 import contextlib
 import logging
-import operator
 import os
-import signal
 import struct
-import sys
-from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 import lmdb
 
-from django_keyspace._platform.signal_safe_thread import run_in_thread
 from django_keyspace._utils.interrupts import reraise_interrupt
-from django_keyspace._utils.redirects import sandboxes
-from django_keyspace.exceptions import StorageError
+from django_keyspace.exceptions import NoSpace, StorageError
 from django_keyspace.store.clock import steady_s, wall_ms
 from django_keyspace.store.errors import advice, explain
 from django_keyspace.store.files.checkpoint_file import Checkpoint, read_checkpoint, save_checkpoint
 from django_keyspace.store.files.disk_space import create_with_room
-from django_keyspace.store.files.folder import CHECKPOINT_FILE, DATA_FILE
-from django_keyspace.store.files.page_check import LmdbFile
+from django_keyspace.store.files.file_ownership import ignore_os_errors
+from django_keyspace.store.files.folder import CHECKPOINT_FILE, DISK_FULL
 from django_keyspace.store.records.record import META_KEY
 
 if TYPE_CHECKING:
@@ -54,7 +51,7 @@ BUDGET_BYTES_MAX: Final = 32 * 2**20
 """At most this many bytes are written between two checkpoints. The file needs that much more room."""
 _BUDGET_BYTES_MIN: Final = 2**20
 _BACKLOG_S: Final = 0.5
-"""With ``keeps_checkpoint``, replies wait for checkpoints, so a node paces its writers once a sync would take this long."""
+"""Replies wait for checkpoints, so a single node paces its writers once a sync would take this long."""
 _CAPTURES_MAX: Final = 1000
 _OVERDUE_S: Final = 2.0
 _FILE_BYTES: Final = 4096
@@ -66,10 +63,22 @@ class PendingCommit(Protocol):
 
     txn: Any
     needs_checkpoint: bool
-    kept: dict[int, int]
 
     def dirtied_bytes(self) -> int:
         """Estimate the size of the pages that the commit writes."""
+
+
+class _Snapshot(NamedTuple):
+    """A commit that is to become the checkpoint.
+
+    Attributes:
+        written_bytes: the stamp's total of bytes written up to it.
+        previous: what the checkpoint's file held before this commit was chosen.
+    """
+
+    checkpoint: Checkpoint
+    written_bytes: int
+    previous: Checkpoint | None
 
 
 @contextlib.contextmanager
@@ -106,13 +115,14 @@ class Checkpoints:
         self._folder = environment.folder
         self._path = self._folder.file(CHECKPOINT_FILE)
         self._durability = environment.options.durability
-        self._keeps_checkpoint = environment.options.keeps_checkpoint
+        self._is_single_node = environment.options.is_single_node
         self._last_protected_commit = 0  # id of the last commit that protect_commits() has vouched for
         self._limit_bytes = 0  # how much data the store may hold
         self._budget_bytes = BUDGET_BYTES_MAX
         self._backlog_bytes = _BUDGET_BYTES_MIN  # what the disk syncs in _BACKLOG_S; little, until it is measured
         self._own_checkpoint = (0, 0)
         self._last_covered_commit = (0, 0)  # the same two numbers for this process's last covered commit
+        self._last_synced: _Snapshot | None = None  # threads that have waited for its sync share it
         self._pinned: tuple[int, int, int] | None = None
         self._has_started = False  # a stamp from before this process opened the store proves nothing
         self._last_seen_checkpoint: Checkpoint | None = None
@@ -128,7 +138,7 @@ class Checkpoints:
         Arguments:
             limit_bytes: how much data the store may hold.
         Raises:
-            StorageError: the state file cannot be written, or a checkpoint that must be kept cannot be moved.
+            StorageError: the state file cannot be written, or the checkpoint cannot be moved.
                 The transaction has ended.
         """
         self._limit_bytes = limit_bytes
@@ -141,12 +151,12 @@ class Checkpoints:
         """Protect a transaction that has no pin by moving the checkpoint, if there is one, to the last commit.
 
         LMDB does not reuse that commit's pages in this transaction. ``_pinned`` then gets the numbers that :meth:`cover` needs
-        for the stamp. If the checkpoint cannot move, it is withdrawn, or with ``keeps_checkpoint`` the write is refused.
+        for the stamp. If the disk fails, the write is refused. If checkpoints are not possible, the last one is withdrawn.
         """
         if not self._is_covered():
             # There is no checkpoint to move, and cover() takes the first one. If the disk is likely to fail that, try now:
             # a refusal in cover() would have to abort the transaction, which cancels backups.
-            if self._keeps_checkpoint and self._folder.are_syncs_failing():
+            if self._durability == "interval" and self._folder.are_syncs_failing():
                 self._start_covering()
             return
         if self._has_started and self.is_current():
@@ -209,13 +219,10 @@ class Checkpoints:
         self.is_urgent = context.needs_checkpoint or self._durability == "commit"
         if self.is_urgent:
             commit_bytes += BUDGET_BYTES_MAX  # if this process is killed first, the next writer takes the checkpoint
-        elif context.kept:
-            # It has written non-evictable records. A pool worker may be terminated before it can take a checkpoint at exit.
-            self.is_urgent = ends_without_notice()
         # The budget changes only here, so that is_spent tells what the next pin() will do.
         budget_bytes = self._limit_bytes >> 4  # a sixteenth
         self._budget_bytes = min(max(budget_bytes, _BUDGET_BYTES_MIN), BUDGET_BYTES_MAX)
-        allowed_bytes = min(self._budget_bytes, self._backlog_bytes) if self._keeps_checkpoint else self._budget_bytes
+        allowed_bytes = min(self._budget_bytes, self._backlog_bytes) if self._is_single_node else self._budget_bytes
         # Only the commit that crosses the middle asks for a checkpoint.
         self.is_due = 0 < checkpoint_bytes + allowed_bytes // 2 - written_bytes <= commit_bytes
         self._last_covered_commit = (txn_id, written_bytes + commit_bytes)
@@ -231,12 +238,7 @@ class Checkpoints:
 
     def is_possible(self) -> bool:
         """Return whether this process could cover its writes now."""
-        if self._durability == "none":
-            return False
-        if not self._keeps_checkpoint and self._folder.has_failed_sync():
-            # A checkpoint that is kept repairs the failure when it next has to move.
-            return self._folder.has_checkpoint_from_before_failure()
-        return not self._environment.readers.has_earlier_releases()
+        return self._durability != "none" and not self._environment.readers.has_earlier_releases()
 
     def _is_covered(self) -> bool:
         """Return whether the state file says that a checkpoint covers the store."""
@@ -266,54 +268,21 @@ class Checkpoints:
         return self._own_checkpoint != previous_checkpoint
 
     def _try_to_take(self) -> bool:
-        """Take a checkpoint, and return whether that has succeeded.
+        """Take a checkpoint, and first repair a failed sync if there was one. Return False if the data file was replaced.
 
-        A failure of the disk is logged, unless the store can keep its checkpoint. It then raises StorageError.
+        Raises StorageError, which refuses the write, if the disk fails twice.
         """
-        if self._keeps_checkpoint:
-            return self._take_or_refuse()
         was_synced = self._folder.state.clean and not self._folder.has_failed_sync()
-        try:
-            if self.take():
-                return True
-            if not self._folder.has_checkpoint_from_before_failure():
-                return False
-        except (lmdb.Error, StorageError) as error:
-            if was_synced and isinstance(error, lmdb.Error) and self._take_without_sync():
-                return True
-            if self._folder.has_checkpoint_from_before_failure():
-                return self._take_or_refuse()
-            if self._folder.has_failed_sync():
-                with contextlib.suppress(StorageError):
-                    # Rewrite the data at once, while the pages that the disk has missed are still in the page cache.
-                    self._folder.write_anew()
-            logger.error("%s will not survive a power cut until a checkpoint succeeds: %s", self._folder.path, error)
-            return False
-        return self._take_or_refuse()
-
-    def _take_without_sync(self) -> bool:
-        """Make the last commit the checkpoint after a failed sync, of a store that was clean and so had nothing to sync."""
-        with contextlib.suppress(OSError, lmdb.Error):
-            if (captured := run_in_thread(self._capture)) is not None:
-                checkpoint, written_bytes = captured
-                save_checkpoint(self._path, checkpoint, read_checkpoint(self._path))
-                self._folder.note_failed_sync(checkpoint)
-                self._own_checkpoint = (checkpoint.transaction, written_bytes)
-                return True
-        return False
-
-    def _take_or_refuse(self) -> bool:
-        """Take a checkpoint for a store that must keep one, and first repair a failed sync if there was one.
-
-        Raises StorageError, which refuses the write, if the disk fails twice. ``sync_turn`` is the lock that keeps this
-        process's syncs from overlapping.
-        """
-        with self._environment.sync_turn:
+        with self._environment.sync_turn():
             # The first attempt may be the one that discovers a failed sync, which only the second can then repair.
             with contextlib.suppress(lmdb.Error, StorageError):
                 return self._repair_and_take()
+            if was_synced and self._folder.has_failed_sync() and self._take_without_sync():
+                return True
             try:
                 return self._repair_and_take()
+            except NoSpace:
+                raise
             except (lmdb.Error, StorageError) as error:
                 self.is_spent = True  # keeps the next attempt off a node's event loop
                 cause = explain(error, self._folder.path) if isinstance(error, lmdb.Error) else error
@@ -322,15 +291,45 @@ class Checkpoints:
                     f"lose those that it has acknowledged. {cause}"
                 ) from error
 
+    def _take_without_sync(self) -> bool:
+        """Make the last commit the checkpoint after a failed sync, of a store that was clean and so had nothing to sync."""
+        with ignore_os_errors(), contextlib.suppress(lmdb.Error):
+            if (snapshot := self._capture()) is not None:
+                self._save(snapshot)
+                return True
+        return False
+
     def _repair_and_take(self) -> bool:
         self._folder.repair_failed_sync()
-        return self.take()
+        self._create_file()
+        is_taken = self.take()
+        if not is_taken and self._folder.has_failed_sync():
+            raise StorageError("The sync of another writer has failed. Check the disk.")
+        return is_taken
+
+    def _create_file(self) -> None:
+        """Create the checkpoint's file if it is missing, with room to overwrite it on a full disk. Raises StorageError."""
+        if os.access(self._path, os.F_OK):
+            return
+        with ignore_os_errors():
+            return create_with_room(self._path, _FILE_BYTES)
+        self._folder.release_reserved_blocks()
+        try:
+            create_with_room(self._path, _FILE_BYTES)
+        except OSError as error:
+            raise self._unwritable_file(error) from error
+
+    def _unwritable_file(self, error: OSError) -> StorageError:
+        """Return the error for a failure of the checkpoint's file. Raises an interrupt again."""
+        reraise_interrupt(error)
+        self._folder.has_failed_save = True
+        error_class = NoSpace if error.errno in DISK_FULL else StorageError
+        return error_class(f"{self._path} cannot be written: {error.strerror}. {advice(error.errno)}")
 
     def prepare(self) -> None:
-        """Do ahead of time what the next write to a clean store would need. A failure is left to that write."""
-        with contextlib.suppress(OSError, lmdb.Error, StorageError), self._environment.sync_turn:
-            if not os.path.exists(self._path):
-                create_with_room(self._path, _FILE_BYTES)  # the disk may be full when the first checkpoint is due
+        """Do ahead of time what a single node's next write to a clean store would need. A failure is left to that write."""
+        with contextlib.suppress(lmdb.Error, StorageError), self._environment.sync_turn():
+            self._create_file()  # the disk may be full when the first checkpoint is due
             state = self._folder.refresh()
             if state.clean and state.keeps_records:
                 self.take()
@@ -369,53 +368,54 @@ class Checkpoints:
         Raises:
             lmdb.Error, StorageError: the disk has failed.
         """
-        if not self._keeps_checkpoint:
-            # Signal handlers run only in the main thread, so another thread keeps them from interrupting the critical steps.
-            return self._take(run_in_thread)
-        with self._environment.sync_turn:
+        if not self._is_single_node:
+            return self._take()
+        with self._environment.sync_turn():
             if self.is_current() and not self.is_behind():
                 return True  # another thread has done it, or prepare() has
-            return self._take(operator.call)  # a node's signal handlers interrupt nothing, and replies are waiting
+            return self._take()
 
-    def _take(self, run_uninterrupted: Callable[[Callable[[], Any]], Any]) -> bool:
-        """Do the work of :meth:`take`: capture the last commit, sync the data, and only then save it as the checkpoint.
-
-        ``run_uninterrupted`` calls a function where no signal handler can interrupt it, and returns its result.
-        """
-        environment = self._environment
+    def _take(self) -> bool:
+        """Do the work of :meth:`take`: capture the last commit, sync the data, and only then save it as the checkpoint."""
+        _, earlier_bytes = self._own_checkpoint
         try:
-            previous = read_checkpoint(self._path)
-            captured = run_uninterrupted(self._capture)
             began_s = steady_s()
-            self._sync(previous)
+            snapshot = self._sync_last_commit()
             sync_s = steady_s() - began_s
-            # Give up if other commits interfered, if a failed sync makes this one unreliable, or if the data file was replaced.
-            if captured is None or self._folder.has_failed_sync() or self._folder.identity() != environment.identity:
+            if snapshot is None:
                 return False
-            checkpoint, written_bytes = captured
             began_s = steady_s()
-            run_uninterrupted(lambda: save_checkpoint(self._path, checkpoint, previous))
+            self._save(snapshot)
             latency_s = steady_s() - began_s  # that was a sync of one block
         except OSError as error:
-            reraise_interrupt(error)
-            self._folder.has_failed_save = True
-            raise StorageError(f"{self._path} cannot be written: {error.strerror}. {advice(error.errno)}") from error
-        self._record_sync_speed(written_bytes - self._own_checkpoint[1], sync_s - latency_s)
-        # Another thread may have taken a later checkpoint meanwhile.
-        self._own_checkpoint = max(self._own_checkpoint, (checkpoint.transaction, written_bytes))
-        environment.lmdb.reader_check()  # a killed writer leaves its pin behind
+            raise self._unwritable_file(error) from error
+        self._record_sync_speed(snapshot.written_bytes - earlier_bytes, sync_s - latency_s)
+        self._environment.lmdb.reader_check()  # a killed writer leaves its pin behind
         return True
 
-    def _sync(self, previous: Checkpoint | None) -> None:
-        """Sync the data. If that is the first sync to fail, record that the checkpoint from before it is still good."""
-        # With keeps_checkpoint, any checkpoint stays trustworthy, because the syncs take turns.
-        may_vouch = not self._keeps_checkpoint and self._durability == "interval" and not self._folder.has_failed_sync()
-        try:
-            self._environment.sync()
-        except lmdb.Error:
-            if may_vouch and self._folder.has_failed_sync():
-                self._folder.note_failed_sync(previous)
-            raise
+    def _sync_last_commit(self) -> _Snapshot | None:
+        """Return the last commit, or a later one, once it is synced. Threads that wait for their turn share a sync.
+
+        Returns None if other commits interfered, if a failed sync makes this one unreliable, or if the data file was replaced.
+        """
+        environment = self._environment
+        last_commit = self._last_commit()
+        synced_before = self._last_synced
+        with environment.sync_turn():
+            snapshot = self._last_synced
+            if snapshot and snapshot is not synced_before and snapshot.checkpoint.transaction >= last_commit:
+                return snapshot
+            snapshot = self._capture()
+            environment.sync()
+            if snapshot is None or self._folder.has_failed_sync() or self._folder.identity() != environment.identity:
+                return None
+            self._last_synced = snapshot
+            return snapshot
+
+    def _save(self, snapshot: _Snapshot) -> None:
+        save_checkpoint(self._path, snapshot.checkpoint, snapshot.previous)
+        # Another thread may have taken a later checkpoint meanwhile.
+        self._own_checkpoint = max(self._own_checkpoint, (snapshot.checkpoint.transaction, snapshot.written_bytes))
 
     def _record_sync_speed(self, synced_bytes: int, transfer_s: float) -> None:
         """Estimate from one checkpoint what the disk syncs in :data:`_BACKLOG_S`.
@@ -431,20 +431,35 @@ class Checkpoints:
         backlog_bytes = min(measured_bytes, 2 * self._backlog_bytes, BUDGET_BYTES_MAX)
         self._backlog_bytes = max(backlog_bytes, _BUDGET_BYTES_MIN)
 
-    def _capture(self) -> tuple[Checkpoint, int] | None:
-        """Return the last commit as a checkpoint, and the stamp's total of bytes written up to it.
+    def _capture(self) -> _Snapshot | None:
+        """Return the last commit. Its roots are read from LMDB's meta page while others may write.
 
-        The roots are read from LMDB's meta page while others may write. Returns None if their commits kept interfering,
-        or have outgrown this process's map. Its next transaction then enlarges the map.
+        Returns None if their commits kept interfering, or have outgrown this process's map. Its next transaction then
+        enlarges the map.
         """
-        with LmdbFile(self._folder.file(DATA_FILE)) as file, contextlib.suppress(lmdb.MapResizedError):
-            for _ in range(_CAPTURES_MAX):
-                with contextlib.suppress(lmdb.BadTxnError), self._environment.begin_checked() as txn:
-                    roots = file.read_roots(txn.id())
-                    # The two meta pages alternate. If another commit has come, the one after it may be overwriting this page.
-                    if self._last_commit() == txn.id():
-                        stamp = txn.get(STAMP_KEY)
-                        return Checkpoint(txn.id(), roots, txn.get(META_KEY)), STAMP.unpack(stamp)[1] if stamp else 0
+        previous = read_checkpoint(self._path)
+        for _ in range(_CAPTURES_MAX):
+            txn = None
+            # A signal handler can raise at any line, so the cleanup is repeated in "except".
+            try:
+                txn = self._environment.begin_checked()
+                commit_id = txn.id()
+                roots = self._environment.read_roots(commit_id)
+                # The two meta pages alternate. If another commit has come, the one after it may be overwriting this page.
+                is_whole = self._last_commit() == commit_id
+                stamp = txn.get(STAMP_KEY)
+                checkpoint = Checkpoint(commit_id, roots, txn.get(META_KEY))
+                txn.abort()
+            except BaseException as error:
+                if txn is not None:
+                    txn.abort()
+                if isinstance(error, lmdb.MapResizedError):
+                    return None
+                if not isinstance(error, lmdb.BadTxnError):
+                    raise
+                continue
+            if is_whole:
+                return _Snapshot(checkpoint, STAMP.unpack(stamp)[1] if stamp else 0, previous)
         return None
 
     def _last_commit(self) -> int:
@@ -480,13 +495,3 @@ class Checkpoints:
         except OSError as error:
             reraise_interrupt(error)
             return None
-
-
-def ends_without_notice() -> bool:
-    """Return True in a daemonic child of ``multiprocessing``, such as a pool worker, that has no handler for SIGTERM.
-
-    Its parent terminates it on leaving ``with Pool()``, and at exit. Workers of parallel tests have nothing to keep.
-    """
-    current_process = getattr(sys.modules.get("multiprocessing.process"), "current_process", None)
-    is_daemon = current_process is not None and current_process().daemon
-    return is_daemon and not sandboxes and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL

@@ -24,11 +24,15 @@ import lmdb
 from django_keyspace._platform import (
     FILE_SPANS_MAP,
     LMDB_ENGINE,
+    SYNC_ACCESS,
     free_disk_bytes,
     has_holes,
     open_file,
+    pread,
     read_ahead,
+    sync_data,
 )
+from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.exceptions import ForeignStore, NoSpace, StorageError
 from django_keyspace.operations import MODELS_BASE, Limits
 from django_keyspace.operations.results import StoreStatus
@@ -51,7 +55,7 @@ from django_keyspace.store.files.closed_descriptors import (
 from django_keyspace.store.files.disk_space import create_with_room, fill_holes
 from django_keyspace.store.files.file_ownership import give_to_owner, ignore_os_errors, occupy_standard_files
 from django_keyspace.store.files.folder import CHECKPOINT_FILE, DATA_FILE, READERS_FILE, Folder, FolderState
-from django_keyspace.store.files.page_check import LmdbFile, preset_page_size
+from django_keyspace.store.files.page_check import ROOTS_BYTES, LmdbFile, preset_page_size
 from django_keyspace.store.files.row_read_ahead import RowReadAhead
 from django_keyspace.store.options import MAP_BYTES_LEAST, READERS_MAX, StoreOptions
 from django_keyspace.store.records.key_walk import VisibleCounts
@@ -148,6 +152,10 @@ class Meta(NamedTuple):
     boot_ms: int
 
 
+def _is_main_thread() -> bool:
+    return threading.get_ident() == threading.main_thread().ident
+
+
 def _has_database(txn: Any, name: bytes) -> bool:
     # LMDB 1.0 stores a name with its trailing zero byte, and 0.9 without.
     return txn.get(name + b"\0") is not None or txn.get(name) is not None
@@ -180,7 +188,6 @@ class Environment:
         readers: LMDB's reader table.
         semaphore: LMDB's writer lock, where it has to be guarded.
         checkpoints: protects the last synced state.
-        sync_turn: with the option ``keeps_checkpoint``, lets one thread sync at a time.
         opening_meta: the meta record when the environment was opened.
         changes: the keys of the latest writes.
         read_cache: keeps the values in pieces that this process has joined.
@@ -212,10 +219,8 @@ class Environment:
         self.identity = folder.identity()
         self.identities = folder.identities()
         self.may_be_replaced = False
-        # Linux reports a failure to only one of two concurrent syncs. Other stores take no lock, for the sake of interrupts.
-        self.sync_turn: contextlib.AbstractContextManager[object] = contextlib.nullcontext()
-        if options.keeps_checkpoint:
-            self.sync_turn = threading.RLock()
+        self._sync_lock = threading.RLock()
+        self._roots_offsets: tuple[int, int] | None = None
         self.checkpoints = Checkpoints(self)
         self.semaphore: WriterSemaphore | None = None
         try:
@@ -271,7 +276,7 @@ class Environment:
         py-lmdb forgets an inode only after closing its file. If that was deleted, another thread's new store could get the
         same inode in between, and be refused as "already open in this process".
         """
-        self._held_file = open_file(self.folder.file(DATA_FILE), os.O_RDONLY)
+        self._held_file = open_file(self.folder.file(DATA_FILE), SYNC_ACCESS)
         self._held_identity = identity_of(self._held_file)
 
     def _open_databases(self, is_new: bool) -> None:
@@ -521,22 +526,51 @@ class Environment:
             meta = self.read_meta(txn)
             self.write_meta(txn, meta._replace(flags=meta.flags | META_RETIRED))
 
+    def read_roots(self, transaction: int) -> bytes:
+        """Return the content of the meta page that a commit has written: see :meth:`LmdbFile.read_roots`. Raises OSError."""
+        if self._roots_offsets is None:
+            with LmdbFile(self.folder.file(DATA_FILE)) as file:
+                self._roots_offsets = file.roots_offset(0), file.roots_offset(1)
+        return pread(self._held_file, ROOTS_BYTES, self._roots_offsets[transaction % 2])
+
+    def sync_turn(self) -> contextlib.AbstractContextManager[object]:
+        """Return the lock that keeps the syncs of one descriptor from overlapping.
+
+        Linux reports a failed write once to each descriptor, so one of two overlapping syncs would miss it. A site's main
+        thread must hold no lock, since a signal handler may wait there for other threads. So it has LMDB's descriptor to itself,
+        and the other threads take turns with a second one. A node's handlers interrupt nothing, so all its threads take turns.
+        """
+        if self.options.is_single_node or not _is_main_thread():
+            return self._sync_lock
+        return contextlib.nullcontext()
+
     def sync(self) -> None:
         """Sync all commits to disk.
 
         A failure is recorded in the folder, because a later success would prove nothing.
         """
         self.check_descriptors()
-        with self.sync_turn:
+        with self.sync_turn():
             try:
                 if self._read_only:  # LMDB refuses to sync these
                     with LmdbFile(self.folder.file(DATA_FILE)) as file:
                         file.sync()
-                else:
+                elif self.options.is_single_node or _is_main_thread():
                     self.lmdb.sync(True)
+                else:
+                    self._sync_held_file()
             except lmdb.Error:
+                # Before any call, where the handler of a signal that came during the sync could raise.
+                self.folder.has_unrecorded_failed_sync = True
                 self.folder.note_failed_sync()
                 raise
+
+    def _sync_held_file(self) -> None:
+        try:
+            sync_data(self._held_file)
+        except OSError as error:
+            reraise_interrupt(error)
+            raise lmdb.Error(f"fdatasync: {error.strerror}") from error
 
     def note_failed_commit(self, error: lmdb.Error) -> None:
         """Remember a commit that the disk has failed, for :meth:`are_syncs_failing`. The caller holds the writer lock.
@@ -557,12 +591,12 @@ class Environment:
     def are_syncs_failing(self) -> bool:
         """Return whether the store refuses writes because its disk fails.
 
-        A failed commit counts until another one succeeds. A failed sync or checkpoint counts only with ``keeps_checkpoint``,
-        because other stores go on writing after it.
+        A failed commit counts until another one succeeds. A failed sync or checkpoint counts only on a single node,
+        whose upkeep retries it every second.
         """
         last_commit: int = self.lmdb.info()["last_txnid"]
         are_commits_failing = last_commit == self._last_commit_at_failure
-        are_checkpoints_failing = self.options.keeps_checkpoint and self.folder.are_syncs_failing()
+        are_checkpoints_failing = self.options.is_single_node and self.folder.are_syncs_failing()
         return are_commits_failing or are_checkpoints_failing
 
     def check_descriptors(self) -> None:

@@ -1,6 +1,9 @@
 """The file ``keyspace.checkpoint``: the roots of the last state of a store that is known to be on the disk.
 
 The file is one record with a checksum. It fits into a sector and is overwritten in place, as LMDB's meta pages are.
+
+A writer locks the file while it compares and replaces the record. A signal handler that interrupts it may save a checkpoint too,
+and cannot wait for that lock. So it closes the outer call's file, which releases the lock, and the outer call starts over.
 """
 
 from __future__ import annotations
@@ -8,12 +11,15 @@ from __future__ import annotations
 import os
 import struct
 import time
+from io import FileIO
+from threading import get_ident
 from typing import Final, NamedTuple
 
 import lmdb
 
-from django_keyspace._platform import LOCK_EXCLUSIVE, UNLOCK, flock, pwrite, sync_data, sync_folder
+from django_keyspace._platform import LOCK_EXCLUSIVE, UNLOCK, flock, sync_data, sync_folder
 from django_keyspace._utils.checksum import crc32
+from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.store.clock import steady_s
 from django_keyspace.store.files.file_ownership import create_file
 from django_keyspace.store.files.page_check import ROOTS_BYTES, LmdbFile
@@ -21,7 +27,11 @@ from django_keyspace.store.files.page_check import ROOTS_BYTES, LmdbFile
 FORMAT: Final = 1
 _RECORD: Final = struct.Struct(f"<HQ{ROOTS_BYTES}s28s")
 _CHECKSUM: Final = struct.Struct("<I")
+_CONTENT_BYTES: Final = _RECORD.size + _CHECKSUM.size
 _LOCK_WAIT_S: Final = 2.0
+
+_locking_files: Final[dict[int, FileIO]] = {}
+"""The file that each thread has locked, or is about to lock."""
 
 
 class Checkpoint(NamedTuple):
@@ -54,9 +64,12 @@ def read_checkpoint(path: str) -> Checkpoint | None:
     """Return the saved checkpoint, or None if the file is missing, damaged or of another format. Raises OSError."""
     try:
         with open(path, "rb", buffering=0) as file:
-            content = file.read(_RECORD.size + _CHECKSUM.size)
+            return _unpack(file.read(_CONTENT_BYTES))
     except FileNotFoundError:
         return None
+
+
+def _unpack(content: bytes) -> Checkpoint | None:
     record = content[: _RECORD.size]
     if content[_RECORD.size :] != _CHECKSUM.pack(crc32(record)):
         return None
@@ -74,29 +87,56 @@ def save_checkpoint(path: str, checkpoint: Checkpoint, previous: Checkpoint | No
     Raises:
         OSError: the file could not be locked or written.
     """
-    descriptor = create_file(path)
+    outer_file = _locking_files.pop(get_ident(), None)
+    if outer_file is not None:
+        outer_file.close()
+    is_saved = False
+    while not is_saved:
+        is_saved = _try_to_save(path, checkpoint, previous)
+    if previous is None:
+        # The file may be new, so its name must become durable too.
+        sync_folder(os.path.dirname(path))
+
+
+def _try_to_save(path: str, checkpoint: Checkpoint, previous: Checkpoint | None) -> bool:
+    """Write and sync the record. Return False if a reentrant call has closed the file first."""
+    with _open_for_writing(path) as file:
+        # Each step takes the file and not its descriptor, so that none can run once the file is closed.
+        try:
+            _locking_files[get_ident()] = file
+            wait_for_lock(file)
+            current = _unpack(file.read(_CONTENT_BYTES))
+            is_superseded = current is not None and current != previous and current.transaction > checkpoint.transaction
+            # A later checkpoint is written again. If its own sync has failed, the system counts it as written.
+            record = _RECORD.pack(FORMAT, *(current if current and is_superseded else checkpoint))
+            file.seek(0)
+            file.write(record + _CHECKSUM.pack(crc32(record)))
+            flock(file, UNLOCK)  # a process that freezes in the sync must not block others
+            _locking_files.pop(get_ident(), None)
+            sync_data(file.fileno())
+        except ValueError as error:
+            reraise_interrupt(error)
+            if not file.closed:
+                raise
+            return False
+        finally:
+            _locking_files.pop(get_ident(), None)
+    return True
+
+
+def _open_for_writing(path: str) -> FileIO:
     try:
-        wait_for_lock(descriptor)
-        # Read it again under the lock. Overwrite it unless a concurrent writer has saved one that is at least as late.
-        current = read_checkpoint(path)
-        if current is None or current == previous or current.transaction < checkpoint.transaction:
-            record = _RECORD.pack(FORMAT, *checkpoint)
-            pwrite(descriptor, record + _CHECKSUM.pack(crc32(record)), 0)
-        flock(descriptor, UNLOCK)  # a process that freezes in the sync must not block others
-        sync_data(descriptor)
-        if previous is None:
-            # The file may be new, so its name must become durable too.
-            sync_folder(os.path.dirname(path))
-    finally:
-        os.close(descriptor)
+        return FileIO(path, "r+")
+    except FileNotFoundError:
+        return FileIO(create_file(path), "r+")
 
 
-def wait_for_lock(descriptor: int) -> None:
+def wait_for_lock(file: int | FileIO) -> None:
     """Lock a file that other processes lock only briefly. Raises BlockingIOError after a bounded wait."""
     deadline_s = steady_s() + _LOCK_WAIT_S
     while True:
         try:
-            return flock(descriptor, LOCK_EXCLUSIVE)
+            return flock(file, LOCK_EXCLUSIVE)
         except BlockingIOError:
             if steady_s() > deadline_s:
                 raise

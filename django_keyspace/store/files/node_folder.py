@@ -60,15 +60,6 @@ def node_url(path: str) -> str:
     return f"keyspace://{address or 'HOST:PORT'}"
 
 
-def default_node_advice(path: str) -> str:
-    """Return what to do about a node's store after a failed sync, for a program that cannot trust its checkpoint."""
-    return (
-        f"A sync of {path} has failed, and only a node with the default --durability can repair that without losing "
-        "acknowledged writes. Start such a node on its data folder first. If the disk still fails, copy that folder to "
-        "another disk, and start the node there."
-    )
-
-
 def reserved_store_refused(store_path: str, data_folder: str) -> ForeignStore:
     """Return the error for a client that was given the store of a running node."""
     return ForeignStore(

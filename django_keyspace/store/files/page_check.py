@@ -182,7 +182,11 @@ class LmdbFile:
 
     def read_roots(self, transaction: int) -> bytes:
         """Return the content of the meta page that a commit has written. The second commit after it overwrites it."""
-        return self._read(transaction % _METAS * self.page_bytes + self._layout.header.size, _META.size)
+        return self._read(self.roots_offset(transaction), _META.size)
+
+    def roots_offset(self, transaction: int) -> int:
+        """Return where in the file a commit writes its roots."""
+        return transaction % _METAS * self.page_bytes + self._layout.header.size
 
     # ------------------------------------------------------------------------------------------------ the checks
 

@@ -31,7 +31,6 @@ from django_keyspace.store.collections.salvage import SalvagedCollections
 from django_keyspace.store.environment.environment import Environment
 from django_keyspace.store.errors import advice, explain
 from django_keyspace.store.files.folder import DATA_FILE, STATE_FILE, Folder
-from django_keyspace.store.files.node_folder import default_node_advice
 from django_keyspace.store.files.open_elsewhere import is_present
 from django_keyspace.store.options import Counters, StoreOptions
 from django_keyspace.store.records.record import FLAGS_AT, HEADER_BYTES, Flag, ValueType, revision_of, unpack_header
@@ -79,7 +78,7 @@ class Report:
         database_assumed: the file's list of databases is lost, so all records were put into database 0.
         exact: the new store has all non-evictable records of a state that really existed.
         from_checkpoint: that state is the last checkpoint, so later writes are missing.
-        needs_default_node: a node with the default durability would recover the source better.
+        lacks_writes: some of those later writes had returned, since they had the durability ``interval``.
     """
 
     records: int = 0
@@ -92,7 +91,7 @@ class Report:
     database_assumed: bool = False
     exact: bool = False
     from_checkpoint: bool = False
-    needs_default_node: bool = False
+    lacks_writes: bool = False
 
 
 def salvage(source: str, target: str, *, guesses_databases: bool = False, only_database_0: bool = True) -> Report:
@@ -114,12 +113,11 @@ def salvage(source: str, target: str, *, guesses_databases: bool = False, only_d
     try:
         _check_folders(old, target)
         checkpoint = None
-        is_synced = needs_default_node = False
+        is_synced = False
         with contextlib.suppress(DamagedStore):  # the state file is unreadable
             if old.refresh().clean:
                 is_synced = not old.lacks_state() and not old.has_failed_sync()
             checkpoint = old.trusted_checkpoint(limit_s=math.inf)
-            needs_default_node = old.needs_default_node()
         with DamagedFile(old.file(DATA_FILE), checkpoint.roots if checkpoint else None) as file:
             map_bytes = _MAP_FACTOR * os.path.getsize(old.file(DATA_FILE))
             salvager = _Salvage(file, is_synced or checkpoint is not None, guesses_databases)
@@ -133,10 +131,11 @@ def salvage(source: str, target: str, *, guesses_databases: bool = False, only_d
                 f"{old.path} has lost its list of databases, and this site uses others than 0. {_GUESS_ADVICE}"
             )
         if report.database_unknown and is_empty:
-            remedy = default_node_advice(old.path) if needs_default_node else _GUESS_ADVICE
-            raise ConfigurationError(f"{old.path} is too damaged to tell the records of its databases apart. {remedy}")
-        report.needs_default_node = needs_default_node
+            raise ConfigurationError(
+                f"{old.path} is too damaged to tell the records of its databases apart. {_GUESS_ADVICE}"
+            )
         report.from_checkpoint = checkpoint is not None
+        report.lacks_writes = report.from_checkpoint and old.has_unsynced_writes()
         _move_store(new, target)
     except lmdb.Error as error:
         raise explain(error, new.path) from error

@@ -91,7 +91,7 @@ class BaseStore:
 
     def _reset(self) -> None:
         """Reset to the state of a process that has not opened the store, as in a new process or a forked child."""
-        self.folder = Folder(self.path, self.boot, keeps_checkpoint=self.options.keeps_checkpoint)
+        self.folder = Folder(self.path, self.boot)
         self.gate = self.handle.gate
         self._active = self.gate.active
         self._floor_ms = 0  # the latest log time that this process has seen

@@ -4,7 +4,7 @@ Forked jobs end with ``os._exit``, which has no hook, so it is wrapped, as are `
 before the first write that needs a checkpoint.
 
 SIGTERM is never caught: any handler would need the GIL, which a stuck job may hold for good. Pool workers, which routinely die
-of that signal, take a checkpoint with each non-evictable write instead.
+of that signal, sync each non-evictable write instead: see :func:`ends_without_notice`.
 """
 
 from __future__ import annotations
@@ -12,10 +12,13 @@ from __future__ import annotations
 import functools
 import logging
 import os
+import signal
+import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
 from django_keyspace._platform.threads import DaemonThread
+from django_keyspace._utils.redirects import sandboxes
 from django_keyspace.exceptions import KeyspaceError
 
 if TYPE_CHECKING:
@@ -72,6 +75,16 @@ class ExitGuard:
             # One statement, so that another thread never sees the new process id beside the parent's stores.
             self.stores, self._pid = set(), os.getpid()
         return self.stores
+
+
+def ends_without_notice() -> bool:
+    """Return True in a daemonic child of ``multiprocessing``, such as a pool worker, that has no handler for SIGTERM.
+
+    Its parent terminates it on leaving ``with Pool()``, and at exit. Workers of parallel tests have nothing to keep.
+    """
+    current_process = getattr(sys.modules.get("multiprocessing.process"), "current_process", None)
+    is_daemon = current_process is not None and current_process().daemon
+    return is_daemon and not sandboxes and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL
 
 
 @functools.cache

@@ -133,7 +133,7 @@ class Maintenance(BaseMaintenance):
 
     def _run_round(self) -> None:
         # A node that was restarted on a failing disk has no commits, but must notice when the disk works again.
-        if self._store.counters.commits or (self._store.options.keeps_checkpoint and self._store.are_syncs_failing()):
+        if self._store.counters.commits or (self._store.options.is_single_node and self._store.are_syncs_failing()):
             self.tick()
         elif not self._store.reopen_if_replaced():
             self._store.take_checkpoint(only_abandoned=True)
@@ -210,13 +210,14 @@ class Maintenance(BaseMaintenance):
         After a failed sync, the system may drop the pages that it could not write. The next tick therefore writes them again.
         """
         store = self._store
+        store.folder.sync_note()
         if self._must_write_anew:
             self._must_write_anew = False
             store.write_anew()
-        if store.options.keeps_checkpoint:
+        if store.options.is_single_node:
             self._keep_checkpoint()
             return
-        if store.folder.has_checkpoint_from_before_failure():
+        if store.folder.has_failed_sync() and store.folder.refresh().clean is None:
             store.mark_clean()  # which rewrites the data, so that the checkpoint can move again
             self._has_sync_failed = False
         try:

@@ -803,14 +803,21 @@ class Store(WritableStore):
             # The environment is None if another thread has closed the store again.
             with self._inside("checkpoint") as environment:
                 try:
-                    if environment is not None and environment.checkpoints.protect_commits():
+                    if environment is not None and with_short_interval(environment.checkpoints.protect_commits):
                         return
                 except lmdb.Error as error:  # the usual message would say that nothing was written
+                    if environment is not self.handle.current:
+                        continue  # a reentrant call has closed the store
                     raise StorageError(
                         f"The store {self.path} could not be synced: {error}. Check the disk."
                     ) from error
             self.mark_clean()  # which rewrites the data after a failed sync, and lets checkpoints resume
         raise StorageError(f"The store {self.path} could not take a checkpoint. See the log for why.")
+
+    def note_unsynced_write(self) -> None:
+        """Record that a write of a non-evictable record returns without a sync, so that a power cut is reported as a loss."""
+        if self.folder.note_unsynced_write():
+            self._maintenance.wake()
 
     def require_files(self) -> None:
         """Raise :class:`DamagedStore` if the folder was deleted, so that the commits so far have gone to a deleted file."""
@@ -826,9 +833,9 @@ class Store(WritableStore):
         return environment is not None and environment.checkpoints.is_ahead_of_disk()
 
     def prepare_checkpoint(self) -> None:
-        """With the option ``keeps_checkpoint``, save the next write to a clean store two of its syncs."""
+        """On a single node, save the next write to a clean store two of its syncs."""
         with self._inside("checkpoint") as environment:
-            if environment is not None and self.options.keeps_checkpoint:
+            if environment is not None and self.options.is_single_node:
                 environment.checkpoints.prepare()
 
     def next_write_may_sync(self) -> bool:

@@ -14,6 +14,7 @@ from django_keyspace._utils.redirects import sandboxes
 from django_keyspace.backend.aliases import entry_config, keyspace_aliases
 from django_keyspace.backend.config.entries import native_options
 from django_keyspace.backend.config.options import Config
+from django_keyspace.operations.durability import SyncRule
 from django_keyspace.protocol.addresses import parse_location
 from django_keyspace.protocol.security import is_loopback
 
@@ -24,14 +25,9 @@ def site_configs() -> dict[str, Config]:
     return {alias: config.as_written for alias, config in configs.items() if config is not None}
 
 
-def asks_for_commit(alias: str) -> bool:
-    """Return whether an alias has the durability ``commit``."""
-    return native_options(settings.CACHES[alias]).get("durability") == "commit"
-
-
 def needs_syncing_node(alias: str, config: Config) -> bool:
-    """Return whether an alias has the durability ``commit``, and an address that may be that of a single node."""
-    if not config.is_remote or not asks_for_commit(alias):
+    """Return whether an alias needs all its writes synced, and has an address that may be that of a single node."""
+    if not config.is_remote or config.sync_rule is not SyncRule.COMMIT:
         return False
     if any(sandbox.owns(config.location) for sandbox in sandboxes):
         return False  # a test's temporary node says nothing about the site's

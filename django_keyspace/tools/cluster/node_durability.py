@@ -1,4 +1,4 @@
-"""Finds out whether a single node keeps the writes of an alias with the durability ``commit`` through a power cut."""
+"""Finds out whether a single node keeps the writes of a durable alias, or one with ``commit``, through a power cut."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class NodeDurability(NamedTuple):
     name: str = ""
 
     def protects(self, alias: Config) -> bool:
-        """Return whether a power cut cannot undo the acknowledged writes of an alias with the durability ``commit``."""
+        """Return whether a power cut cannot undo the acknowledged writes of an alias that needs synced writes."""
         if self.durability == "commit":
             return True
         # After a power cut, such a node drops its evictable records, since it may have missed their deletes.

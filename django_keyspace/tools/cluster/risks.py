@@ -79,7 +79,7 @@ def risks_of(answers: Answers, group: NodeGroup, timeout_ms: int = ASK_TIMEOUT_M
 
 
 def durability_risks(aliases: Iterable[str], group: NodeGroup, timeout_ms: int = ASK_TIMEOUT_MS) -> tuple[Risk, ...]:
-    """Return a risk for each alias that asks a single node for the durability ``commit`` in vain. This asks the node.
+    """Return a risk for each alias that asks a single node for synced writes in vain. This asks the node.
 
     Arguments:
         aliases: aliases that use the nodes of ``group``.
@@ -99,7 +99,7 @@ def durability_risks(aliases: Iterable[str], group: NodeGroup, timeout_ms: int =
     return tuple(
         Risk(
             (node.name,),
-            f"The alias {alias!r} asks for durability 'commit', but {node.name} runs with {node.durability!r}, so a "
+            f"The alias {alias!r} needs synced writes, but {node.name} runs with {node.durability!r}, so a "
             f"power cut would lose acknowledged writes. {node.remedy()}",
         )
         for alias, config in configs_to_check.items()

@@ -121,6 +121,7 @@ CALLS: dict[str, Callable[[Store], Any]] = {
     "first read": lambda store: (store._close(), got(store, b"old")),
     "first write": lambda store: (store._close(), store.write("set", 0, b"a", val(b"1"), None, "always")),
     "first pin": lambda store: (store._opened().readers.release_slot(), put(store, b"a", kept=True)),
+    "durable write": lambda store: (put(store, b"a", kept=True), store.protect_commits()),
     "shutdown": lambda store: store.shutdown(),
 }
 

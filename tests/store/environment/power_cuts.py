@@ -7,11 +7,15 @@ recovery, and compared with the history of commits.
 
 Calls are also interrupted at a random line, and processes end with ``os._exit``. Every third store is on a small
 volume that other programs fill now and then; a limit on the size of files stands in for it.
+
+With ``--failing-syncs``, the disk fails now and then as on Linux: it drops the unsynced pages, and reports that once to each
+process. With ``--beside``, one of the processes runs another release.
 """
 
 from __future__ import annotations
 
 import argparse
+import errno
 import itertools
 import json
 import logging
@@ -20,20 +24,24 @@ import random
 import resource
 import shutil
 import signal
+import subprocess
 import sys
 import tempfile
 import traceback
 from collections import Counter
 from collections.abc import Callable
 from multiprocessing import Pipe
+from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
+
+import lmdb
 
 from django_keyspace.exceptions import LockTimeout, NoSpace, StorageError, UncleanStore
 from django_keyspace.operations import MODELS_BASE
 from django_keyspace.store import Store
 from django_keyspace.store.concurrency.reader_table import ReaderTable
-from django_keyspace.store.environment.environment import Environment
+from django_keyspace.store.environment import environment
 from django_keyspace.store.files import checkpoint_file
 from django_keyspace.store.files.folder import CHECKPOINT_FILE, DATA_FILE, STATE_FILE
 from django_keyspace.store.files.page_check import LmdbFile
@@ -49,20 +57,42 @@ FILES = (DATA_FILE, CHECKPOINT_FILE, STATE_FILE)
 SEQUENCES = [b"sshop.order\0", b"sshop.item\0"]
 CUTS_PER_RUN = 50
 SMALL_VOLUME_BYTES = MIB
-listeners: list[Callable[..., None]] = []
+listeners: list[Callable[..., object]] = []
 boots = itertools.count()
+
+
+def sync_data(descriptor: int | None = None) -> None:
+    """Report a sync of the data. The listener's answer says whether it fails."""
+    if listeners[-1]("sync", DATA_FILE) == "fail":
+        raise OSError(errno.EIO, "Input/output error")
+    listeners[-1]("synced", DATA_FILE)
+
+
+class Lmdb:
+    """An environment of LMDB that reports its syncs."""
+
+    def __init__(self, real: Any) -> None:
+        self._real = real
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._real, name)
+
+    def sync(self, force: bool) -> None:
+        try:
+            sync_data()
+        except OSError as error:
+            raise lmdb.Error("mdb_env_sync: Input/output error") from error
 
 
 def instrument() -> None:
     """Report commits and syncs to the innermost listener. No sync reaches the real disk."""
 
-    def sync(name: str) -> None:
-        listeners[-1]("sync", name)
-        listeners[-1]("synced", name)
-
     def fsync(descriptor: int) -> None:
         path = Path(os.readlink(f"/proc/self/fd/{descriptor}"))
-        sync(STATE_FILE if path.is_dir() else path.name)  # the state file changes by a rename
+        name = STATE_FILE if path.is_dir() else path.name  # the state file changes by a rename
+        # The data is synced this way only after it was rewritten.
+        listeners[-1]("rewritten" if name == DATA_FILE else "sync", name)
+        listeners[-1]("synced", name)
 
     def commit(store: Store, context: Any, txn_id: int, *rest: Any, original: Any = Store._commit) -> None:
         log = context.txn.get(b"log", b"", context.databases[0])[HEADER_BYTES:]
@@ -78,7 +108,9 @@ def instrument() -> None:
 
     startup._write_meta = write_meta
     os.fsync = checkpoint_file.sync_data = fsync
-    Environment.sync = lambda self: sync(DATA_FILE)
+    environment.sync_data = sync_data
+    open_lmdb = lmdb.open
+    lmdb.open = lambda *arguments, **options: Lmdb(open_lmdb(*arguments, **options))
     Store._commit = commit
     Maintenance.start = lambda self: None
     exit_guard._EXIT_WAIT_S = 3600  # the simulator may leave a process frozen
@@ -93,6 +125,7 @@ class Disk:
         # By file and page: (time, content), beginning with the last content that is synced.
         self.versions: dict[str, dict[int, list[tuple[int, bytes]]]] = {name: {} for name in FILES}
         self.syncs: dict[object, int] = {}
+        self.dropped: set[tuple[int, int]] = set()  # page and time of the data's versions that no sync writes any more
         for name in FILES:
             self.note(None, "sync", name)
             self.note(None, "synced", name)
@@ -105,12 +138,23 @@ class Disk:
                 versions = pages.setdefault(at, [(0, b"")])
                 if versions[-1][1] != content[at : at + PAGE]:
                     versions.append((self.time, content[at : at + PAGE]))
-        if event in ("sync", "synced commit"):
+        if event == "rewritten":
+            self.dropped.clear()
+        if event in ("sync", "rewritten", "synced commit"):
             self.syncs[who] = self.time
         if event in ("synced", "synced commit"):  # it covers what was written before it began
-            for versions in self.versions.get(name, {}).values():
-                while len(versions) > 1 and versions[1][0] <= self.syncs[who]:
-                    del versions[0]
+            for at, versions in self.versions.get(name, {}).items():
+                written = [
+                    index
+                    for index, (time, _) in enumerate(versions)
+                    if time <= self.syncs[who] and (name != DATA_FILE or (at, time) not in self.dropped)
+                ]
+                del versions[: max(written, default=0)]
+
+    def fail(self) -> None:
+        """Drop the pages of the data that are not synced."""
+        for at, versions in self.versions[DATA_FILE].items():
+            self.dropped.update((at, time) for time, _ in versions[1:])
 
     def cut(self, choose: random.Random) -> dict[str, bytes]:
         files = {}
@@ -155,26 +199,36 @@ def interrupt_at(line: int) -> None:
 
 
 class Worker:
-    """A process that calls methods of a store, and stops at each event."""
+    """A process that calls methods of a store, and stops at each event. ``source`` has another release for it."""
 
-    def __init__(self, path: Path, durability: str) -> None:
+    def __init__(self, path: Path, durability: str, source: str | None = None) -> None:
         self.durability = durability
+        self.source = source
         self.task: tuple[Any, ...] | None = None
+        self.is_syncing = self.has_unreported_failure = False
         self.commits_before = self.own_commits = self.frozen_steps = 0
         self.pipe, other = Pipe()
-        self.pid = os.fork()
-        if not self.pid:
+        if source is not None:
+            command = [sys.executable, "-m", __spec__.name, "--serve", str(other.fileno()), str(path), durability]
+            # A program finds the packages of its working directory first.
+            variables = os.environ | {"PYTHONPATH": str(Path(__file__).parents[3])}
+            self._process = subprocess.Popen(command, cwd=source, env=variables, pass_fds=[other.fileno()])
+            self.pid = self._process.pid
+        elif pid := os.fork():
+            self.pid = pid
+        else:
             try:
                 self.pipe.close()
-                self._serve(other, make_store(path, "first boot", durability))
+                self.serve(other, make_store(path, "first boot", durability))
             except Exception:
                 traceback.print_exc()
             finally:
                 os._exit(1)
         other.close()
 
-    def _serve(self, pipe: Any, store: Store) -> None:
-        listeners.append(lambda *event: (pipe.send(event), pipe.recv()))
+    @staticmethod
+    def serve(pipe: Any, store: Store) -> None:
+        listeners.append(lambda *event: pipe.send(event) or pipe.recv())
         while True:
             line, name, *arguments = pipe.recv()
             if name == "exit":
@@ -186,9 +240,12 @@ class Worker:
             except LockTimeout:
                 answer = "refused", None
             except StorageError as error:
-                if not isinstance(error, NoSpace) and "file size limit" not in str(error):
+                if isinstance(error, NoSpace) or "file size limit" in str(error):
+                    answer = "full disks", None
+                elif any(words in str(error) for words in ("Input/output error", "sync", "checkpoint")):
+                    answer = "disk errors", None
+                else:
                     raise
-                answer = "full disks", None
             except KeyboardInterrupt:
                 answer = "interrupts", None
             sys.settrace(None)
@@ -203,9 +260,15 @@ class Worker:
 class Run:
     """One store from its first write on, with many cuts."""
 
-    def __init__(self, path: Path, seed: int, counts: Counter[str]) -> None:
+    def __init__(self, path: Path, seed: int, counts: Counter[str], fails: bool, beside: str | None) -> None:
         self.path, self.counts, self.choose = path, counts, random.Random(seed)
         self.durabilities = ["interval", "interval", ["interval", "commit", "interval", "none"][seed % 4]]
+        self.fails = fails
+        self.is_failure_unseen = False  # it is then reported to processes that start later, too
+        self.sources = [None, None, beside]
+        if fails or beside:
+            self.durabilities[2] = "commit" if beside and seed % 2 else "interval"
+        self.workers: list[Worker] = []
         self.volume_bytes = SMALL_VOLUME_BYTES if seed % 3 == 2 else resource.RLIM_INFINITY
         self.is_full = False
         self.changes: dict[bytes, dict[bytes, bytes | None]] = {}
@@ -221,35 +284,45 @@ class Run:
         cache._close()
 
     def run(self) -> None:
-        workers = [Worker(self.disk.path, durability) for durability in self.durabilities]
+        workers = self.workers
+        workers += map(Worker, [self.disk.path] * 3, self.durabilities, self.sources)
         choose, goal = self.choose, self.counts["cuts"] + CUTS_PER_RUN
         try:
             while self.counts["cuts"] < goal:
-                number = choose.choices(range(3), [20 if w.task or w.durability == "interval" else 1 for w in workers])[
-                    0
-                ]
+                weights = [20 if one.task or one.source or one.durability == "interval" else 1 for one in workers]
+                (number,) = choose.choices(range(3), weights)
                 worker, fate = workers[number], choose.random()
                 if worker.frozen_steps:
                     worker.frozen_steps -= 1
                 elif fate < 0.008:
                     worker.kill()
-                    workers[number] = Worker(self.disk.path, worker.durability)
+                    workers[number] = Worker(self.disk.path, worker.durability, worker.source)
                     self.counts["kills"] += 1
                 elif fate < 0.03:
                     worker.frozen_steps = choose.randrange(60)
                     self.counts["freezes"] += 1
                 elif fate < 0.05 and self.volume_bytes == SMALL_VOLUME_BYTES:
                     self.is_full = not self.is_full
+                elif fate > 0.9 and self.fails and worker.is_syncing:
+                    self.fail_disk()
                 elif event := self.step(worker):
                     if event == "ended":
                         worker.kill()
-                        workers[number] = Worker(self.disk.path, worker.durability)
+                        workers[number] = Worker(self.disk.path, worker.durability, worker.source)
                     if choose.random() < (0.5 if event == "ended" else 0.1):
                         self.counts["cuts"] += 1
                         self.reboot(self.disk.cut(choose))
         finally:
             for worker in workers:
                 worker.kill()
+
+    def fail_disk(self) -> None:
+        """Fail the syncs that are running, and the next one of each other process."""
+        self.disk.fail()
+        self.counts["failed syncs"] += 1
+        self.is_failure_unseen = True
+        for worker in self.workers:
+            worker.has_unreported_failure = True
 
     def some_task(self) -> tuple[Any, ...]:
         choose = self.choose
@@ -287,13 +360,18 @@ class Run:
             worker.task, worker.commits_before = self.some_task(), len(self.log)
         _, name, *arguments = worker.task
         limit_files((self.disk.path / DATA_FILE).stat().st_size if self.is_full else self.volume_bytes, worker.pid)
-        worker.pipe.send(worker.task)
+        worker.has_unreported_failure |= self.is_failure_unseen
+        fails = worker.is_syncing and worker.has_unreported_failure
+        if fails:
+            worker.has_unreported_failure = self.is_failure_unseen = False
+        worker.pipe.send("fail" if fails else worker.task)
         try:
             event, detail = worker.pipe.recv()
         except EOFError:
             assert name == "exit", "a worker has died"
             event, detail = "ended", None
-        if event in ("returned", "refused", "interrupts", "full disks"):
+        worker.is_syncing = (event, detail) == ("sync", DATA_FILE)
+        if event in ("returned", "refused", "interrupts", "full disks", "disk errors"):
             worker.task = None
         if event == "refused":
             return None
@@ -302,14 +380,19 @@ class Run:
             self.log, self.revision = detail
             if worker.durability == "commit":  # LMDB has synced
                 self.disk.note(worker, "synced commit", DATA_FILE)
+        elif event == "disk errors":
+            assert self.counts["failed syncs"], "an error without a cause"
         elif event in ("interrupts", "full disks"):
             self.counts[event] += 1
         elif event == "ended":
             self.counts["endings"] += 1
-            if worker.durability == "interval" and "none" not in self.durabilities:
+            if worker.durability == "interval" and "none" not in self.durabilities and not self.fails:
                 self.durable = max(self.durable, worker.own_commits)
-        elif event == "returned" and name == "sync":
+        elif event == "returned" and name == "sync" and not self.fails:
             self.durable = max(self.durable, worker.commits_before)
+        elif event == "returned" and name == "protect_commits":
+            self.durable = max(self.durable, worker.own_commits)
+            self.counts["durable writes"] += 1
         elif event == "returned" and name == "write_many":
             self.note_write(worker, arguments[0], detail)
         return str(event)
@@ -323,6 +406,9 @@ class Run:
         self.ids[calls[0][2]], worker.own_commits = results[0], len(self.log)
         if worker.durability == "commit":
             self.durable = len(self.log)
+        elif worker.durability == "interval" and self.choose.random() < 0.5:
+            # A durable write returns only after this call.
+            worker.task = self.choose.randrange(1, 200) if self.choose.random() < 0.2 else 0, "protect_commits"
 
     def reboot(self, files: dict[str, bytes]) -> None:
         path = self.path / "cut"
@@ -402,17 +488,23 @@ def main() -> None:
     parser.add_argument("--cuts", type=int, default=1000)
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--without-pins", action="store_true", help="show that the simulation notices")
+    parser.add_argument("--failing-syncs", action="store_true")
+    parser.add_argument("--beside", help="a folder with the package of another release")
+    parser.add_argument("--serve", nargs=3, help=argparse.SUPPRESS)
     arguments = parser.parse_args()
-    logging.disable(logging.WARNING)
+    logging.disable(logging.ERROR if arguments.failing_syncs else logging.WARNING)
     instrument()
     listeners.append(lambda *event: None)
+    if arguments.serve:
+        descriptor, folder, durability = arguments.serve
+        Worker.serve(Connection(int(descriptor)), make_store(Path(folder), "first boot", durability))
     if arguments.without_pins:
         ReaderTable.pin = lambda *_: True
     counts: Counter[str] = Counter()
     for seed in range(arguments.seed, arguments.seed + -(-arguments.cuts // CUTS_PER_RUN)):
         with tempfile.TemporaryDirectory() as path:
             try:
-                Run(Path(path), seed, counts).run()
+                Run(Path(path), seed, counts, arguments.failing_syncs, arguments.beside).run()
             except Exception as error:
                 error.add_note(f"Repeat it with --seed {seed}")
                 raise

@@ -14,7 +14,9 @@ from typing import Any
 
 import pytest
 
+from django_keyspace.client import embedded
 from django_keyspace.exceptions import StorageError, UncleanStore
+from django_keyspace.operations.durability import SyncRule
 from django_keyspace.store import Store, clock
 from django_keyspace.store.concurrency.reader_table import _PIN_THREAD, ReaderTable
 from django_keyspace.store.environment import checkpoints
@@ -24,6 +26,7 @@ from django_keyspace.store.files.folder import CHECKPOINT_FILE, DATA_FILE, STATE
 from tests.store.environment.power_cuts import records
 from tests.store.files.helpers import cut_power, make, next_id
 from tests.store.helpers import MIB, got, put, val
+from tests.support.earlier_releases import release_source
 
 on_linux = pytest.mark.skipif(sys.platform != "linux", reason="the simulation reads /proc")
 
@@ -55,13 +58,32 @@ def test_simulated_power_cuts(seed: int) -> None:
     assert min(counts[name] for name in ("rolled back", "cuts during recovery", "slices of recovery", *faults)) > 5
 
 
+@on_linux
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_simulated_power_cuts_after_failed_syncs() -> None:
+    done = simulate("--cuts", "200", "--failing-syncs")
+    assert done.returncode == 0, done.stderr
+    counts = json.loads(done.stdout)
+    assert min(counts[name] for name in ("failed syncs", "durable writes", "kills")) > 5
+
+
+@on_linux
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_simulated_power_cuts_beside_a_worker_of_0_19_0(tmp_path: Path) -> None:
+    done = simulate("--cuts", "100", "--beside", str(release_source("1b36d98", tmp_path)))
+    assert done.returncode == 0, done.stderr
+    assert json.loads(done.stdout)["durable writes"] > 5
+
+
 @pytest.mark.slow
 @on_linux
 def test_the_simulation_fails_without_pins() -> None:
     assert "AssertionError" in simulate("--cuts", "50", "--without-pins").stderr
 
 
-def test_recovery_keeps_synced_records_and_logs_the_loss(store: Store, caplog: pytest.LogCaptureFixture) -> None:
+def test_recovery_keeps_synced_records_and_logs_the_checkpoint(store: Store, caplog: pytest.LogCaptureFixture) -> None:
     put(store, b"lost", kept=True)
     cut_power(store)
     assert store.folder.refusal() is None
@@ -115,7 +137,7 @@ def test_a_retried_write_counts_once_whether_or_not_it_was_rolled_back(store: St
     assert [count(1, True), count(2, True), count(2, True)] == [1, 2, 2]
 
 
-@pytest.mark.parametrize("fault", ["missing", "torn", "outdated", "failed sync"])
+@pytest.mark.parametrize("fault", ["missing", "torn", "outdated"])
 def test_doubtful_checkpoint_is_refused(store: Store, fault: str) -> None:
     file, data = Path(store.path, CHECKPOINT_FILE), Path(store.path, DATA_FILE)
     earlier = file.read_bytes()
@@ -126,7 +148,6 @@ def test_doubtful_checkpoint_is_refused(store: Store, fault: str) -> None:
         "missing": file.unlink,
         "torn": lambda: file.write_bytes(earlier[:40] + file.read_bytes()[40:]),
         "outdated": lambda: file.write_bytes(earlier),
-        "failed sync": store.folder.note_failed_sync,
     }[fault]()
     cut_power(store)
     before = data.read_bytes()
@@ -135,7 +156,7 @@ def test_doubtful_checkpoint_is_refused(store: Store, fault: str) -> None:
     assert data.read_bytes() == before
 
 
-def test_writes_go_on_while_checkpoints_fail_and_upkeep_resumes_them(
+def test_a_write_that_needs_a_checkpoint_is_refused_while_checkpoints_fail(
     store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(*_: object) -> None:
@@ -143,9 +164,10 @@ def test_writes_go_on_while_checkpoints_fail_and_upkeep_resumes_them(
 
     with monkeypatch.context() as broken:
         broken.setattr(checkpoints, "save_checkpoint", fail)
-        assert [next_id(store), next_id(store)] == [1, 2]
-    assert store.folder.refresh().clean is False
-    store._maintenance.tick()
+        assert next_id(store) == 1
+        with pytest.raises(StorageError, match="takes no writes until its disk syncs"):
+            next_id(store)
+    assert store.folder.refresh().clean is None
     put(store, b"lost", kept=True)
     cut_power(store)
     assert records(store) == {b"synced": b"v"} and next_id(store) == 1000
@@ -231,8 +253,9 @@ def test_the_writes_of_a_killed_process_get_a_checkpoint(store: Store, by: str) 
 def test_a_pool_workers_increment_of_a_kept_counter_survives_a_power_cut(
     store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(checkpoints, "ends_without_notice", lambda: True)
-    assert [store.write("incr", 1, b"n", 1, 0, None, 0) for _ in range(2)] == [1, 2]
+    monkeypatch.setattr(embedded, "ends_without_notice", lambda: True)
+    engine = embedded.EmbeddedEngine(store, sync_rule=SyncRule.NEVER)
+    assert [engine.write("incr", 1, b"n", 1, 0, None, 0) for _ in range(2)] == [1, 2]
     cut_power(store)
     assert store.write("incr", 1, b"n", 1, 0, None, 0) == 3
 

@@ -25,7 +25,7 @@ PAGE = bytes(100_000)
 
 @pytest.fixture
 def store(tmp_path: Path) -> Iterator[Store]:
-    store = make(tmp_path / "store", max_bytes=512 * MIB, keeps_checkpoint=True)
+    store = make(tmp_path / "store", max_bytes=512 * MIB, is_single_node=True)
     put(store, b"session", kept=True)
     yield store
     store._close()
@@ -80,7 +80,7 @@ def test_a_disk_counts_as_slow_until_it_is_measured(store: Store, monkeypatch: p
 
 
 def test_a_pure_cache_does_not_wait_for_a_slow_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    store = make(tmp_path / "store", max_bytes=512 * MIB, keeps_checkpoint=True)
+    store = make(tmp_path / "store", max_bytes=512 * MIB, is_single_node=True)
     disk = TimedDisk(store, monkeypatch, MIB // 100)
     disk.cache_pages(10)
     store.sync()

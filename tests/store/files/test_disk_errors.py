@@ -12,7 +12,7 @@ from typing import Any
 import lmdb
 import pytest
 
-from django_keyspace.exceptions import DamagedStore, StorageError, UncleanStore
+from django_keyspace.exceptions import DamagedStore, StorageError
 from django_keyspace.store import Store
 from django_keyspace.store.files import failed_sync, folder
 from django_keyspace.store.files.folder import DATA_FILE, FAILED_SYNC_FILE, STATE_FILE
@@ -72,17 +72,17 @@ def test_failed_sync_is_remembered_until_the_data_is_rewritten(tmp_path: Path, m
     store.shutdown()
 
 
-def test_failed_sync_is_remembered_across_processes_and_earlier_releases(
+def test_a_cache_whose_sync_has_failed_starts_empty_after_a_reboot_even_if_it_was_marked_clean(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = make(tmp_path)
-    put(store, b"k", kept=True)
+    put(store, b"k")
     fail_to_sync(store)
     store._close()
     (tmp_path / STATE_FILE).write_text(json.dumps({**json.loads((tmp_path / STATE_FILE).read_text()), "clean": True}))
     monkeypatch.setattr(folder, "boot_id", lambda: "another boot")
-    with pytest.raises(UncleanStore):
-        got(store, b"k")
+    assert got(store, b"k") is None
+    store.shutdown()
 
 
 def test_upkeep_rewrites_the_data_and_does_not_mark_it_clean(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -25,9 +25,11 @@ from django_keyspace.store import StoreOptions, open_store
 from django_keyspace.store.stores import maintenance
 maintenance.TICK_S = 3600
 store = open_store(sys.argv[1], StoreOptions(databases=2))
+from django_keyspace.client.embedded import EmbeddedEngine, SyncRule
+write = EmbeddedEngine(store, sync_rule=SyncRule.NEVER).write
 fork = multiprocessing.get_context("fork")
 def save(number):
-    store.write("set", 0, b"%d" % number, (1, 0, b"v"), None, "always")
+    write("set", 0, b"%d" % number, (1, 0, b"v"), None, "always")
 def save_all():
     for number in range(20):
         save(number)
@@ -117,11 +119,12 @@ child.terminate(); child.join(20); print(child.exitcode); child.kill()
 def test_a_pool_worker_waits_only_for_its_non_evictable_writes(tmp_path: Path) -> None:
     code = """
 def is_synced(*call):
-    store.write("set", 0, b"page", (1, 4, b"v"), None, "always")
-    store.write(*call)
+    write("set", 0, b"page", (1, 4, b"v"), None, "always")
+    write(*call)
     return not store._opened().checkpoints.is_behind()
 def job():
     save(0)
+    store._maintenance.wake = lambda: None
     for flags in 0, 4:
         calls = [("set", 0, b"k", (1, flags, b"v"), None, "always"), ("set_many", 0, [(b"m", (1, flags, b"v"))], None)]
         calls += [("incr", 0, b"n", 1, 0, None, flags)]

@@ -40,8 +40,8 @@ def entry(location: object, prefix: str = "", **options: Any) -> dict[str, Any]:
     return {"BACKEND": backend, "LOCATION": str(location), "TIMEOUT": None, "KEY_PREFIX": prefix, "OPTIONS": options}
 
 
-def ids() -> list[str | None]:
-    return [message.id for message in check_aliases() if message.id != "keyspace.W011"]
+def ids(ignored: str = "keyspace.I002") -> list[str | None]:
+    return [message.id for message in check_aliases() if message.id not in ("keyspace.W011", ignored)]
 
 
 @pytest.mark.parametrize(
@@ -100,7 +100,7 @@ def test_a_node_that_is_down_causes_only_a_note(settings: Any) -> None:
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))
         settings.CACHES = {"default": entry(f"127.0.0.1:{unused.getsockname()[1]}", **DURABLE)}
-        assert ids() == ["keyspace.I002"]
+        assert ids(ignored="") == ["keyspace.I002"]
 
 
 @pytest.mark.slow

@@ -316,12 +316,12 @@ def test_the_strict_check_names_each_durable_alias_that_it_covers(settings: Any)
             "BACKEND": "django_keyspace.backend.DurableCache",
             "LOCATION": node.location.removesuffix("/0") + "/1",
         }
-        settings.CACHES = {"default": alias_at(node.location), "records": durable}
+        settings.CACHES = {"default": alias_at(node.location, durability="none"), "records": durable}
         for flags in ([], ["--alias", "records"]):
             strict = run("keyspace_status", "--strict", *flags)
             assert strict.code == 1
             for ran in (strict, run("keyspace_status", *flags)):
-                assert ran.out.count("The alias 'records' asks for durability 'commit'") == 1
+                assert ran.out.count("The alias 'records' needs synced writes") == 1
         for flags in (["--check"], ["--strict", "--alias", "default"], ["--strict", "--location", node.location]):
             assert run("keyspace_status", *flags).code == 0
         settings.SILENCED_SYSTEM_CHECKS = ["keyspace.W023"]
@@ -338,4 +338,4 @@ def test_the_admin_names_a_durable_alias_on_a_node_that_does_not_sync(settings: 
         for alias in settings.CACHES:  # each page describes the whole store
             verdict, _ = health_and_nodes(target_from({"using": alias}))
             (risk,) = verdict.risks
-            assert risk.message.startswith("The alias 'records' asks for durability 'commit', but n1 runs with")
+            assert risk.message.startswith("The alias 'records' needs synced writes, but n1 runs with")
