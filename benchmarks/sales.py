@@ -13,12 +13,10 @@ from __future__ import annotations
 import argparse
 import contextlib
 import json
-import os
-import shutil
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from time import perf_counter
 from typing import Any
@@ -27,69 +25,8 @@ if __name__ == "__main__":
     sys.path[0] = str(Path(__file__).resolve().parent.parent)
 
 from benchmarks import django_setup
-from benchmarks.servers import child_environment, free_port
-
-Place = dict[str, Any]
-"""The settings of a cache alias or of a database."""
-_ROOM_FOR_WAITS_MS = 60_000
-
-
-@contextlib.contextmanager
-def _folder(top: Path) -> Iterator[Place]:
-    yield _durable_alias(str(top / "store"))
-
-
-@contextlib.contextmanager
-def _three_nodes(top: Path) -> Iterator[Place]:
-    from django_keyspace.testing import running_cluster
-
-    with running_cluster(3, data=top / "nodes", secret=django_setup.SECRET_KEY) as cluster:
-        yield _durable_alias(cluster.location, secret=django_setup.SECRET_KEY)
-
-
-def _durable_alias(location: str, **options: object) -> Place:
-    options["timeout_ms"] = _ROOM_FOR_WAITS_MS
-    return {"BACKEND": "django_keyspace.backend.DurableCache", "LOCATION": location, "OPTIONS": options}
-
-
-@contextlib.contextmanager
-def _sqlite(top: Path) -> Iterator[Place]:
-    database = django_setup.sqlite(top / "shop.sqlite3")
-    database["OPTIONS"]["init_command"] = "PRAGMA journal_mode=wal; PRAGMA synchronous=full"
-    yield database
-
-
-@contextlib.contextmanager
-def _postgresql(top: Path) -> Iterator[Place]:
-    pg_ctl = os.path.realpath(shutil.which("pg_ctl") or "pg_ctl")
-    data = top / "postgresql"
-    data.mkdir()
-    user = None
-    if os.geteuid() == 0:  # PostgreSQL refuses to run as root
-        user = "nobody"
-        top.chmod(0o755)
-        shutil.chown(data, user)
-
-    def control(*arguments: str) -> None:
-        subprocess.run([pg_ctl, "-D", data, *arguments], check=True, user=user, cwd=data, stdout=subprocess.DEVNULL)
-
-    port = free_port()
-    control("initdb", "-o", "--username=shop --auth=trust")
-    server_options = f"-c listen_addresses=127.0.0.1 -c port={port} -c unix_socket_directories=''"
-    control("start", "-w", "-l", str(data / "log"), "-o", server_options)
-    try:
-        yield {
-            "ENGINE": "django.db.backends.postgresql",
-            "NAME": "postgres",
-            "USER": "shop",
-            "HOST": "127.0.0.1",
-            "PORT": port,
-        }
-    finally:
-        control("stop", "-m", "fast")
-
-
-SUBJECTS = {"folder": _folder, "nodes": _three_nodes, "sqlite": _sqlite, "postgresql": _postgresql}
+from benchmarks.durable_places import PLACES, Place, find_pg_ctl
+from benchmarks.servers import child_environment
 
 
 class Shop:
@@ -182,7 +119,7 @@ def measure(subject: str, seat_count: int, seller_count: int) -> float:
     """Return the sales a second of a new shop."""
     with contextlib.ExitStack() as stack:
         top = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="keyspace-benchmark-")))
-        place = stack.enter_context(SUBJECTS[subject](top))
+        place = stack.enter_context(PLACES[subject](top))
 
         def command(job: str, first_seat: int = 0) -> list[str]:
             return [sys.executable, __file__, "--work", json.dumps([place, job, seat_count, first_seat, seller_count])]
@@ -212,7 +149,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seats", type=int, default=2_000, help="the number of sales")
     parser.add_argument("--sellers", type=int, nargs="+", default=[1, 8], help="the numbers of processes")
-    parser.add_argument("--only", nargs="+", choices=SUBJECTS, default=list(SUBJECTS), help="the subjects")
+    parser.add_argument("--only", nargs="+", choices=PLACES, default=list(PLACES), help="the subjects")
     parser.add_argument("--work", type=json.loads, help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.work:
@@ -220,8 +157,8 @@ def main() -> None:
         return
     print(f"{'Sales a second, by sellers':<28}" + "".join(f"{count:>8}" for count in options.sellers))
     for subject in options.only:
-        if subject == "postgresql" and not shutil.which("pg_ctl"):
-            print("postgresql: left out, because pg_ctl is not on the PATH")
+        if subject == "postgresql" and not find_pg_ctl():
+            print("postgresql: left out, because pg_ctl was not found")
             continue
         rates = [measure(subject, options.seats, count) for count in options.sellers]
         print(f"{subject:<28}" + "".join(f"{rate:>8,.0f}" for rate in rates), flush=True)

@@ -25,6 +25,7 @@ class SlowSyncs:
         self._count_file = folder / "syncs"
         self._delay_us = round(delay_ms * 1000)
         self._count_file.touch()
+        self._count_file.chmod(0o666)  # PostgreSQL may run as another user
         source = Path(__file__).with_suffix(".c")
         subprocess.run([COMPILER, "-O2", "-shared", "-fPIC", "-o", self._library, source, "-ldl"], check=True)
 
