@@ -16,6 +16,7 @@ from django_keyspace.exceptions import (
     ProtocolError,
 )
 from django_keyspace.operations import CHANGES
+from django_keyspace.operations.states import HELD, StateReply
 from django_keyspace.protocol.addresses import Endpoint
 from django_keyspace.protocol.frames import (
     OK,
@@ -184,6 +185,17 @@ def _shape_at(arguments: Sequence[Any], result: Any) -> Any:
     return _shape_nested(read, read_result), index, age_ms, node
 
 
+def _shape_in_state(arguments: Sequence[Any], result: Any) -> Any:
+    reply = StateReply(*result)
+    _, _, read = arguments
+    return reply._replace(result=_shape_nested(read, reply.result)) if reply.outcome == HELD else reply
+
+
+def _shape_range(_arguments: Sequence[Any], result: Any) -> Any:
+    rows, more, records = result
+    return list(rows), more, list(records)
+
+
 def _shape_members(_arguments: Sequence[Any], result: Any) -> Any:
     return {**result, "nodes": list(result["nodes"])}
 
@@ -204,6 +216,8 @@ SHAPES: Final[dict[str, Callable[[Sequence[Any], Any], Any]]] = {
     "status": _shape_status,
     "batch": _shape_batch,
     "at": _shape_at,
+    "in_state": _shape_in_state,
+    "list_range": _shape_range,
     "members": _shape_members,
     "atomic": _shape_atomic,
 }

@@ -49,7 +49,8 @@ _WORDS = {
     "portion reclaim": "{key} 0",
 }
 WORDS = {name: words for names, words in _WORDS.items() for name in names.split()}
-NAMES = sorted((OPERATIONS.keys() - WRAPPERS - INTERNAL - {"scan"}) | COMMANDS.keys() | OWN_COMMANDS.keys())
+MODEL_READS = {"scan", "list_range", "in_state", "end_state"}
+NAMES = sorted((OPERATIONS.keys() - WRAPPERS - INTERNAL - MODEL_READS) | COMMANDS.keys() | OWN_COMMANDS.keys())
 """What :func:`sample` takes. A new operation or command is included, and fails there until it has arguments."""
 
 

@@ -12,6 +12,9 @@ from django_keyspace.operations.steps import run_steps
 STEPS = dict(inspect.getmembers(ops, inspect.isgeneratorfunction))
 BUILT_ELSEWHERE = {
     "scan",
+    "list_range",
+    "in_state",
+    "end_state",
     "set_tagged",
     "once",
     "script",

@@ -55,6 +55,14 @@ async def run_to_completion(work: Coroutine[Any, Any, _Result]) -> _Result:
     return task.result()
 
 
+def leave_running(work: Coroutine[Any, Any, None]) -> None:
+    """Run the clean-up of a cancelled caller in a task of its own, and do not wait for it."""
+    task = _LastingTask(work)
+    task.add_done_callback(_log_error)
+    _unattended.add(task)
+    task.add_done_callback(_unattended.discard)
+
+
 def has_caller_left() -> bool:
     """Return whether the running task is work of :func:`run_to_completion` that has outlasted its caller."""
     return asyncio.current_task() in _unattended

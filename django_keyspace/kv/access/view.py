@@ -1,7 +1,7 @@
 """The records and index entries of models as one transaction sees them: its pending writes over what it has read.
 
-Reads are repeatable: a key keeps the record that the transaction first saw, or stays absent. So a rival's write causes
-no error halfway through a block, only a conflict at its end.
+A query reads the store afresh, so that it sees one state. A read by key is answered from what the transaction has seen
+last, if it can be. Each record that was seen adds a condition, so a block that has seen two versions of a key cannot commit.
 
 Reading takes two steps. *Fetching* has no effect on the transaction. *Guarding* makes the commit depend on what was
 fetched. A query fetches whole pages, and guards only the rows that it has passed. A *span* is a range of keys with both
@@ -13,7 +13,7 @@ from __future__ import annotations
 import itertools
 import time
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
@@ -47,6 +47,14 @@ class Span(NamedTuple):
         low = low[:KEY_BYTES_MAX]
         high = _last_key_below(end)
         return cls(low, high) if low <= high else None
+
+    @property
+    def prefix(self) -> bytes:
+        """The beginning that all its keys share."""
+        for length, (low_byte, high_byte) in enumerate(zip(self.low, self.high, strict=False)):
+            if low_byte != high_byte:
+                return self.low[:length]
+        return min(self.low, self.high, key=len)
 
     def up_to(self, key: bytes, forward: bool) -> Span:
         """Return the part that a walk has passed when it stops at a key."""
@@ -82,14 +90,6 @@ class Row(NamedTuple):
     visible: bytes | None
 
 
-class Page(NamedTuple):
-    """The rows of a span in the order of a walk, and the span that remains."""
-
-    rows: list[Row]
-    span: Span
-    remainder: Span | None
-
-
 class Pending(NamedTuple):
     """What the commit will write to a key. A deletion has neither a value nor a record."""
 
@@ -103,8 +103,8 @@ class View:
 
     Attributes:
         pending: the writes, by key.
-        conditions: an ordered set of conditions, which hold as long as everything that was guarded is unchanged. If two
-            tasks have seen different records of a key, their conditions contradict each other, and the commit fails.
+        conditions: an ordered set of conditions, which hold as long as everything that was guarded is unchanged.
+        has_seen_changes: whether a query has found a key changed since an earlier read. The block can then not commit.
         has_repeated_reads: whether a read was answered from an earlier one, and may so be outdated.
     """
 
@@ -112,6 +112,7 @@ class View:
         self.database = database
         self.pending: dict[bytes, Pending] = {}
         self.conditions: dict[Condition, None] = {}
+        self.has_seen_changes = False
         self.has_repeated_reads = False
         self._stored: dict[bytes, bytes | None] = {}
         self._spans: list[Span] = []  # sorted, and without overlaps
@@ -123,41 +124,34 @@ class View:
     # ------------------------------------------------------------------------------------------- fetching
 
     def fetch(self, keys: Sequence[bytes]) -> Steps[list[Row]]:
-        """Return a row for each key."""
-        unknown_keys = [key for key in keys if key not in self.pending and not self._is_known(key)]
+        """Return a row for each key. Only those that the transaction has not seen yet are read."""
+        unknown_keys = [key for key in keys if key not in self.pending and not self.has_seen(key)]
         fresh: dict[bytes, bytes | None] = {}
         for start in range(0, len(unknown_keys), PAGE_ROWS_MAX):
             chunk = unknown_keys[start : start + PAGE_ROWS_MAX]
             records = yield from ops.get_many(self.database, chunk)
             fresh.update(zip(chunk, records, strict=True))
-        return [self._row(key, fresh.get(key)) for key in keys]
+        return [self._remembered_row(key, fresh.get(key)) for key in keys]
 
-    def fetch_page(self, span: Span, forward: bool, row_count: int) -> Steps[Page]:
-        """Return the first rows of a walk through a span: up to so many of the store, and the pending ones among them."""
-        prefix = _common_prefix(span.low, span.high)
-        start = span.low if forward else span.high
-        listed, has_more = yield from ops.list_page(self.database, prefix, start, False, forward, row_count, True)
-        fresh = {key: record for key, record in listed if span.low <= key <= span.high}
-        remainder = None
-        if has_more and len(fresh) == len(listed):
-            last_key, _ = listed[-1]
-            remainder = span.beyond(last_key, forward)
-            span = span.up_to(last_key, forward)
-        if self._overlapping(span):
-            self.has_repeated_reads = True
-        keys = sorted({*fresh, *self._own_keys_in(span)}, reverse=not forward)
-        return Page([self._row(key, fresh.get(key)) for key in keys], span, remainder)
-
-    def _row(self, key: bytes, fresh: bytes | None) -> Row:
-        """Return the row of a key. ``fresh`` is what the store has now, which counts only at the first read."""
-        stored = fresh
-        if self._is_known(key):
-            stored = self._stored.get(key)
-            self.has_repeated_reads = True
+    def row(self, key: bytes, stored: bytes | None) -> Row:
+        """Return the row of a key that has this record in the store."""
         pending = self.pending.get(key)
         return Row(key, stored, stored if pending is None else pending.record)
 
-    def _is_known(self, key: bytes) -> bool:
+    def rows_in(self, span: Span, stored: Mapping[bytes, bytes], forward: bool) -> list[Row]:
+        """Return the rows of a span that has these records in the store, and the pending ones among them."""
+        keys = sorted({*stored, *self._own_keys_in(span)}, reverse=not forward)
+        return [self.row(key, stored.get(key)) for key in keys]
+
+    def _remembered_row(self, key: bytes, fresh: bytes | None) -> Row:
+        """Return the row of a key. ``fresh`` is what the store has now, which counts only at the first read."""
+        if not self.has_seen(key):
+            return self.row(key, fresh)
+        self.has_repeated_reads = True
+        return self.row(key, self._stored.get(key))
+
+    def has_seen(self, key: bytes) -> bool:
+        """Return whether :meth:`fetch` would answer from an earlier read."""
         return key in self._stored or bool(self._spans and self._overlapping(Span(key, key)))
 
     def _overlapping(self, span: Span) -> range:
@@ -193,7 +187,7 @@ class View:
             self._keep(row)
             self.conditions[unchanged(row.key, row.stored)] = None
 
-    def guard_span(self, span: Span, rows: Iterable[Row]) -> None:
+    def guard_span(self, span: Span, rows: Sequence[Row]) -> None:
         """Make the commit depend on all keys of a span, including the absent ones. ``rows`` are the fetched ones."""
         stored_rows = sorted(row for row in rows if row.stored is not None)
         digest = digest_of_rows([(row.key, row.stored or b"") for row in stored_rows])
@@ -202,7 +196,7 @@ class View:
             return
         # An empty span needs a condition too, so it counts as one key.
         self._count_reads(sum(row.key not in self._stored for row in stored_rows) if stored_rows else 1)
-        for row in stored_rows:
+        for row in rows:
             self._keep(row)
         self.conditions[condition] = None
         positions = self._overlapping(span)
@@ -211,16 +205,18 @@ class View:
         self._spans[positions.start : positions.stop] = [union]
 
     def _keep(self, row: Row) -> None:
-        self._stored.setdefault(row.key, row.stored)
+        if self.has_seen(row.key) and self._stored.get(row.key) != row.stored:
+            self.has_seen_changes = True
+        self._stored[row.key] = row.stored
         self._add_own_key(row.key)
 
     def _count_reads(self, key_count: int) -> None:
-        if self._read_count + key_count > READ_KEYS_MAX:
-            raise InvalidArgument(
-                f"A kv.atomic() block can read at most {READ_KEYS_MAX:,} objects and index entries. Counting reads all "
-                "matches, and so does sorting without a fitting index. Narrow the query, or run it before the block."
-            )
+        _refuse_too_many_reads(self._read_count + key_count)
         self._read_count += key_count
+
+    def refuse_long_query(self, row_count: int) -> None:
+        """Raise InvalidArgument if a query has passed so many rows that they could never be guarded."""
+        _refuse_too_many_reads(row_count - len(self._own_keys))
 
     # ------------------------------------------------------------------------------------------- writing
 
@@ -314,6 +310,14 @@ class View:
         return calls, sample_keys
 
 
+def _refuse_too_many_reads(key_count: int) -> None:
+    if key_count > READ_KEYS_MAX:
+        raise InvalidArgument(
+            f"A kv.atomic() block can read at most {READ_KEYS_MAX:,} objects and index entries. Counting reads all "
+            "matches, and so does sorting without a fitting index. Narrow the query, or run it before the block."
+        )
+
+
 def _deadline_ms(expire: Expire) -> int:
     if expire is None:
         return 0
@@ -324,10 +328,3 @@ def _deadline_ms(expire: Expire) -> int:
 
 def _now_ms() -> int:
     return time.time_ns() // 1_000_000
-
-
-def _common_prefix(first: bytes, second: bytes) -> bytes:
-    for length, (first_byte, second_byte) in enumerate(zip(first, second, strict=False)):
-        if first_byte != second_byte:
-            return first[:length]
-    return min(first, second, key=len)

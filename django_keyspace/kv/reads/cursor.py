@@ -7,11 +7,12 @@ plan. The keys of the results come from one read, so that objects which move in 
 - Its *residual* holds the conditions that its keys and ranges do not enforce. ``plan.sort`` is the part of the order
   that it does not provide.
 - It is *decided by keys* if no object has to be loaded to tell whether it matches.
-- A scan is a *snapshot* unless it had to be read in pages while others wrote.
+- A scan is a *snapshot* unless it had to be read in pages while others wrote, and no state was held (``query_state.py``).
 """
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Final
 
 from django_keyspace.kv.access.base import Access
@@ -22,6 +23,7 @@ from django_keyspace.kv.reads.guarded_reader import GuardedReader
 from django_keyspace.kv.reads.matches import FIRST_ROWS, KeyWalk, Listing, Matches
 from django_keyspace.kv.reads.paged_reader import EXACT_MAX
 from django_keyspace.kv.reads.planner import QueryPlan, make_plans, total_order
+from django_keyspace.kv.reads.query_state import LATEST, QueryState, in_one_state
 from django_keyspace.kv.reads.range_sets import covering_plan
 from django_keyspace.kv.reads.scans import cheapest, scan
 from django_keyspace.kv.reads.slices import Slice
@@ -51,8 +53,11 @@ class Cursor:
         streams: whether to return pages as they are loaded. An object that moves then keeps its former place.
     """
 
-    def __init__(self, storage: Storage, where: Term, order: Order = (), low: int = 0, high: int | None = None) -> None:
+    def __init__(
+        self, storage: Storage, state: QueryState, where: Term, order: Order = (), low: int = 0, high: int | None = None
+    ) -> None:
         self.storage = storage
+        self._state = state
         self.streams = False
         self._where = where
         self._order = total_order(storage.meta, where, order) if order else ()
@@ -62,8 +67,8 @@ class Cursor:
         self._position = 0  # how many results have been passed, including those before the slice
 
     def _plans(self) -> Steps[list[QueryPlan]]:
-        state = yield from self.storage.schema.for_reading()
-        return make_plans(self.storage.meta, self._where, self._order, state.ready)
+        index_state = yield from self.storage.schema.for_reading()
+        return make_plans(self.storage.meta, self._where, self._order, index_state.ready)
 
     def plan(self) -> Steps[QueryPlan]:
         """Return the plan for reading all results."""
@@ -85,10 +90,10 @@ class Cursor:
 
     def _open_matches(self, plan: QueryPlan) -> Steps[Matches]:
         if not plan.uses_index:
-            return KeyWalk(self.storage, plan)
+            return KeyWalk(self.storage, self._state, plan, FIRST_ROWS if self.streams else PAGE_ROWS_MAX)
         if not self.streams:
-            return (yield from Listing.of_all(self.storage, plan, self._where, SMALL))
-        listing = yield from Listing.of_all(self.storage, plan, self._where, FIRST_ROWS)
+            return (yield from Listing.of_all(self.storage, self._state, plan, self._where, SMALL))
+        listing = yield from Listing.of_all(self.storage, self._state, plan, self._where, FIRST_ROWS)
         listing.page_rows = FIRST_ROWS
         listing.page_rows_max = _STREAMED_ROWS_MAX
         return listing
@@ -135,17 +140,19 @@ class Cursor:
         return page[start:stop]
 
     def _read_whole_slice(self, plans: list[QueryPlan]) -> Steps[list[Found]]:
-        reader = Slice(self.storage, self._where, self._low, self._high)
+        reader = Slice(self.storage, self._state, self._where, self._low, self._high)
         if self._order and any(plan.is_ordered for plan in plans):
             return (yield from reader.read_by_best(plans))
         plan = yield from self._choose_plan(plans)
         return (yield from reader.read_by(plan))
 
-    def all(self) -> Steps[list[Found]]:
-        """Return all remaining records."""
+    def all(self, enough: int | None = None) -> Steps[list[Found]]:
+        """Return all remaining records, or those up to the page that passes ``enough``."""
         records = []
         while (page := (yield from self.next_page())) is not None:
             records += page
+            if enough is not None and len(records) > enough:
+                break
         return records
 
     def count(self) -> Steps[int]:
@@ -160,7 +167,10 @@ class Cursor:
         else:
             plan = yield from self._choose_for_count(plans)
             if plan.is_decided_by_keys:
+                mark = self._state.mark()
                 match_count = yield from self._count_keys(plan)
+                if match_count is None:
+                    self._state.discard_since(mark)
         if match_count is None:
             match_count = yield from self._count_objects(plan)
         up_to_the_end = min(match_count, self._high)
@@ -198,12 +208,12 @@ class Cursor:
             return None
         if plan.ranges:
             bounds = plan.bounds()
-            reply = yield from scan(self.storage, bounds, ("count", bounds, plan.probes, self._high))
+            reply = yield from scan(self.storage, self._state, bounds, ("count", bounds, plan.probes, self._high))
             key_count: int = reply.result
-            # Without a snapshot, entries that moved may be miscounted. The manual allows that only in large counts.
+            # Without a snapshot, entries that moved may be miscounted. That is accepted only in large counts.
             is_reliable = reply.is_snapshot or key_count > EXACT_MAX or not plan.uses_index
         else:  # single keys, or a union whose branches may list an object twice
-            listing = yield from Listing.of_all(self.storage, plan, self._where, 0)
+            listing = yield from Listing.of_all(self.storage, self._state, plan, self._where, 0)
             key_count = len(listing.keys)
             is_reliable = listing.is_snapshot
         # A small count must agree with get(), even if the index is damaged.
@@ -215,7 +225,7 @@ class Cursor:
         is_short = self._high <= SMALL
         # A short count needs only the first matches in the plan's own order, which a slice reads.
         if is_short and not plan.sort:
-            records = yield from Slice(self.storage, self._where, 0, self._high).read_by(plan)
+            records = yield from Slice(self.storage, self._state, self._where, 0, self._high).read_by(plan)
             return len(records)
         self.streams = is_short  # small pages let the count stop early
         matches = yield from self._open_matches(plan)
@@ -231,8 +241,10 @@ class Cursor:
 class _GuardedCursor(Cursor):
     """The records of a query as a transaction sees them. They come in one page, and the commit depends on them."""
 
-    def __init__(self, access: TransactionAccess, where: Term, order: Order, low: int, high: int | None) -> None:
-        super().__init__(access.storage, where, order, low, high)
+    def __init__(
+        self, access: TransactionAccess, state: QueryState, where: Term, order: Order, low: int, high: int | None
+    ) -> None:
+        super().__init__(access.storage, state, where, order, low, high)
         self._transaction = access.transaction
 
     def next_page(self) -> Steps[list[Found] | None]:
@@ -240,16 +252,24 @@ class _GuardedCursor(Cursor):
             return None
         plans = yield from self._plans()
         self._position = self._high
-        return (yield from self._read_guarded(plans))
+        if self._state is LATEST:  # even iterator() has to guard what one state has
+            return (yield from in_one_state(self.storage, {}, partial(self._read_guarded, plans)))
+        return (yield from self._read_guarded(plans, self._state))
 
     def count(self) -> Steps[int]:
         plans = yield from self._plans()
         if self._high <= self._low:
             return 0
-        records = yield from self._read_guarded(plans)
-        return len(records)
+        # The entries of an index change less often than the records.
+        decided_plans = [plan for plan in plans if plan.uses_index and plan.is_decided_by_keys and not plan.probes]
+        plan = yield from self._choose_plan(decided_plans if plans[0].uses_index and decided_plans else plans)
+        match_count = yield from self._reader(plan, self._state).count()
+        return max(match_count - self._low, 0)
 
-    def _read_guarded(self, plans: list[QueryPlan]) -> Steps[list[Found]]:
+    def _reader(self, plan: QueryPlan, state: QueryState) -> GuardedReader:
+        return GuardedReader(self.storage, state, self._transaction, plan, self._where, self._high)
+
+    def _read_guarded(self, plans: list[QueryPlan], state: QueryState) -> Steps[list[Found]]:
         """Return the whole slice. The fewer rows a plan passes, the rarer are conflicts."""
         ordered_plan = next((plan for plan in plans if plan.is_ordered), None)
         if ordered_plan is None or not self._order or self._high == UNLIMITED:
@@ -261,12 +281,14 @@ class _GuardedCursor(Cursor):
             if rivals and ordered_plan.residual.children:
                 smallest, _ = yield from cheapest(self.storage, rivals, SMALL)
             plan = smallest or ordered_plan
-        records = yield from GuardedReader(self.storage, self._transaction, plan, self._where, self._high).read()
+        records = yield from self._reader(plan, state).read()
         return records[self._low :]
 
 
-def open_cursor(access: Access, where: Term, order: Order = (), low: int = 0, high: int | None = None) -> Cursor:
+def open_cursor(
+    access: Access, state: QueryState, where: Term, order: Order = (), low: int = 0, high: int | None = None
+) -> Cursor:
     """Return the cursor that reads a query through an access."""
     if isinstance(access, TransactionAccess):
-        return _GuardedCursor(access, where, order, low, high)
-    return Cursor(access.storage, where, order, low, high)
+        return _GuardedCursor(access, state, where, order, low, high)
+    return Cursor(access.storage, state, where, order, low, high)

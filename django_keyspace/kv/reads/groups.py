@@ -22,6 +22,7 @@ from django_keyspace.kv.reads.matches import FIRST_ROWS, Listing
 from django_keyspace.kv.reads.paged_reader import EXACT_MAX, ScanReply
 from django_keyspace.kv.reads.periods import Period, excludes_none, period_of
 from django_keyspace.kv.reads.planner import QueryPlan, make_plans
+from django_keyspace.kv.reads.query_state import LATEST, QueryState
 from django_keyspace.kv.reads.scans import cheapest, scan
 from django_keyspace.kv.records import Found
 from django_keyspace.operations.ordered_encoding import EXACT_BYTES, ordered
@@ -52,9 +53,16 @@ class Runs:
     """
 
     def __init__(
-        self, storage: Storage, plan: QueryPlan, names: list[str], period: Period | None, rivals: list[QueryPlan]
+        self,
+        storage: Storage,
+        state: QueryState,
+        plan: QueryPlan,
+        names: list[str],
+        period: Period | None,
+        rivals: list[QueryPlan],
     ) -> None:
         self._storage = storage
+        self._state = state
         self._plan = plan
         self._column_names = names
         self._period = period
@@ -63,7 +71,7 @@ class Runs:
         self._period_bounds: list[bytes] | None = None
 
     @classmethod
-    def of(cls, access: Access, where: Term, terms: Sequence[Term]) -> Steps[Runs | None]:
+    def of(cls, access: Access, state: QueryState, where: Term, terms: Sequence[Term]) -> Steps[Runs | None]:
         """Return the runs for grouping by some terms; None if no source has them, or if reading them does not pay."""
         storage = access.storage
         grouped_by = _grouped_by(storage, terms)
@@ -87,7 +95,7 @@ class Runs:
             # This plan passes rows that do not match, so another one may turn out to be cheaper.
             if not plan.has_exact_ranges:
                 rivals = [other for other in plans if other.is_narrowed and other is not plan]
-            return cls(storage, plan, column_names, grouped_by.period, rivals)
+            return cls(storage, state, plan, column_names, grouped_by.period, rivals)
         return None
 
     def has_values_of(self, names: Sequence[str]) -> bool:
@@ -107,8 +115,8 @@ class Runs:
             return None
         runs: list[Run] = reply.result
         if not reply.is_snapshot:
-            # The scan saw several states of the store, so it may have missed objects that moved meanwhile. The manual
-            # allows that only when counting more than EXACT_MAX objects, which are too many to load instead.
+            # The scan saw several states of the store, so it may have missed objects that moved meanwhile. That is
+            # accepted only when counting more than EXACT_MAX objects, which are too many to load instead.
             is_large_count = needs_lengths and sum(run.length for run in runs) > EXACT_MAX
             if not is_large_count:
                 return None
@@ -141,7 +149,7 @@ class Runs:
             unrepresented_runs: list[Run] = [run for run in reply.result if run.first_row not in represented]
             keys = [key for run in unrepresented_runs for key in run.sample if key not in loaded_keys]
             # Load the objects with these keys, and keep those that meet the condition.
-            listing = Listing(self._storage, self._plan, where, reply, keys)
+            listing = Listing(self._storage, self._state, self._plan, where, reply, keys)
             matches = yield from listing.read_slice(0, UNLIMITED)
             records += matches or []
             loaded_keys.update(keys)
@@ -170,7 +178,7 @@ class Runs:
         if self._period_bounds is None:
             self._period_bounds = yield from self._bounds_of_periods()
         question = "groups", self._grouping, self._plan.probes, self._period_bounds, sample_size, counts
-        reply = yield from scan(self._storage, self._grouping.ranges, question, self._rivals)
+        reply = yield from scan(self._storage, self._state, self._grouping.ranges, question, self._rivals)
         if reply.result is None:
             return None
         runs = list(map(Run._make, reply.result))
@@ -211,7 +219,7 @@ class Runs:
         """
         has_short_periods = period.column.kind is REAL.datetime and period.unit in ("week", "day", "date")
         value_bytes = _FINE_SPAN_BYTES if has_short_periods else _COARSE_SPAN_BYTES
-        reply = yield from scan(self._storage, self._grouping.ranges, ("spans", self._grouping, value_bytes))
+        reply = yield from scan(self._storage, LATEST, self._grouping.ranges, ("spans", self._grouping, value_bytes))
         stretches = []
         for span in map(Span._make, reply.result):
             # The values cannot be read from a row that ends in a hash.

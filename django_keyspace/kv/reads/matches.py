@@ -1,7 +1,8 @@
 """Loads the records of a plan in pages, and keeps those that match.
 
 The key of a record never moves, so a :class:`KeyWalk` can read records page by page. An index entry can move, so a
-:class:`Listing` takes all its keys from one scan. Either finds an object exactly once if it matches throughout.
+:class:`Listing` takes all its keys from one scan. Either finds an object exactly once if it matches throughout,
+even if its reads see several states, as those of ``iterator()`` do.
 
 A ``Found`` is a pair of an object's key and its record. A *row* is a key in the store, which includes the prefix of the
 records or of an index. Methods that return ``Steps`` yield operations to the store, and receive their results.
@@ -20,6 +21,7 @@ from django_keyspace.kv.queries.terms import Order, Term
 from django_keyspace.kv.reads.batches import matching
 from django_keyspace.kv.reads.paged_reader import ScanReply
 from django_keyspace.kv.reads.planner import QueryPlan
+from django_keyspace.kv.reads.query_state import QueryState
 from django_keyspace.kv.reads.scan_warning import warn_if_scan_passes_limit
 from django_keyspace.kv.reads.scans import scan
 from django_keyspace.kv.records import Data, Found
@@ -47,8 +49,9 @@ class Matches:
             order.
     """
 
-    def __init__(self, storage: Storage, plan: QueryPlan, page_rows: int) -> None:
+    def __init__(self, storage: Storage, state: QueryState, plan: QueryPlan, page_rows: int) -> None:
         self._storage = storage
+        self._state = state
         self._plan = plan
         self.page_rows = page_rows
         self.page_rows_max = PAGE_ROWS_MAX
@@ -79,8 +82,19 @@ class Matches:
         self.loaded_count += len(records)
         self.page_rows = 2 * page_size
         if storage.schema.known.unfilled:  # objects that are older than a field get its default before they are tested
-            records = yield from store_defaults(storage, records)
+            records = yield from self._with_defaults(records)
         return self._matching(records)
+
+    def _with_defaults(self, records: list[Found]) -> Steps[list[Found]]:
+        """Store the computed defaults that some records lack, and return the records with them."""
+        filled_records = dict((yield from store_defaults(self._storage, records)))
+        data_of = self._storage.codec.renamed_data
+        for key, record in records:
+            filled = filled_records.get(key)
+            # A filled record comes from the latest state. That does no harm if it has only gained the defaults.
+            if filled is not record and (filled is None or not data_of(record).items() <= data_of(filled).items()):
+                self._state.distrust()
+        return list(filled_records.items())
 
     def read_slice(self, low: int, high: int, loaded_max: int = UNLIMITED) -> Steps[list[Found] | None]:
         """Return the matches from position ``low`` up to ``high``, in the source's order.
@@ -143,8 +157,8 @@ class Matches:
 class KeyWalk(Matches):
     """Reads a plan that uses no index: it looks up the plan's keys, or lists its ranges of records."""
 
-    def __init__(self, storage: Storage, plan: QueryPlan, page_rows: int = 0) -> None:
-        super().__init__(storage, plan, page_rows or FIRST_ROWS)
+    def __init__(self, storage: Storage, state: QueryState, plan: QueryPlan, page_rows: int = 0) -> None:
+        super().__init__(storage, state, plan, page_rows or FIRST_ROWS)
         self._prefix_bytes = len(plan.source.prefix)
         self._lookups_left = plan.keys or ()
         self._ranges_left = list(reversed(plan.ranges))  # a stack, with the next range on top
@@ -159,7 +173,7 @@ class KeyWalk(Matches):
     def _look_up_next(self) -> Steps[list[Found]]:
         rows = self._lookups_left[:PAGE_ROWS_MAX]
         self._lookups_left = self._lookups_left[PAGE_ROWS_MAX:]
-        records = yield from self._storage.committed.read_keys(rows)
+        records = yield from self._state.read(("get_many", self._storage.database, rows))
         start = self._prefix_bytes
         return [(row[start:], record) for row, record in zip(rows, records, strict=True) if record]
 
@@ -170,16 +184,8 @@ class KeyWalk(Matches):
         # Start at the low end of the range, or at the high end if backward. The fourth value repeats ``forward``.
         prefix, start_key, skips_start_key, _ = key_range.walk(forward)
         with_values = True
-        page, has_more = yield (
-            "list",
-            self._storage.database,
-            prefix,
-            start_key,
-            skips_start_key,
-            forward,
-            page_size,
-            with_values,
-        )
+        call = "list", self._storage.database, prefix, start_key, skips_start_key, forward, page_size, with_values
+        page, has_more = yield from self._state.read(call)
         if not page:
             return []
         last_row, _ = page[-1]
@@ -216,13 +222,14 @@ class Listing(Matches):
     def __init__(
         self,
         storage: Storage,
+        state: QueryState,
         plan: QueryPlan,
         where: Term,
         reply: ScanReply,
         keys: Sequence[bytes],
         records: Iterable[bytes | None] = (),
     ) -> None:
-        super().__init__(storage, plan, PAGE_ROWS_MAX)
+        super().__init__(storage, state, plan, PAGE_ROWS_MAX)
         self.keys = list(dict.fromkeys(keys))  # several branches of a union may have listed an object
         self.is_snapshot = reply.is_snapshot
         self._where = where
@@ -232,15 +239,17 @@ class Listing(Matches):
         self._branch_tests: dict[bytes, list[Callable[[Data], object]]] = {}
 
     @classmethod
-    def of_all(cls, storage: Storage, plan: QueryPlan, where: Term, records_max: int = SMALL) -> Steps[Listing]:
+    def of_all(
+        cls, storage: Storage, state: QueryState, plan: QueryPlan, where: Term, records_max: int = SMALL
+    ) -> Steps[Listing]:
         """List all objects of a plan with one scan. Up to ``records_max`` records may come with it."""
         leaves = plan.leaves()
         parts = [Part(leaf.bounds(), leaf.probes, leaf.keys or ()) for leaf in leaves]
         ranges = [bounds for part in parts for bounds in part.ranges]
-        reply = yield from scan(storage, ranges, ("keys", parts, plan.forward, records_max))
+        reply = yield from scan(storage, state, ranges, ("keys", parts, plan.forward, records_max))
         result = KeysResult._make(reply.result)
         keys = list(chain.from_iterable(result.keys_by_part))
-        listing = cls(storage, plan, where, reply, keys, result.records)
+        listing = cls(storage, state, plan, where, reply, keys, result.records)
         if plan.branches:
             listing._note_branches(leaves, result.keys_by_part)
         yield from listing.add_missed_keys()
@@ -288,7 +297,8 @@ class Listing(Matches):
 
     def _read_records(self, keys: list[bytes]) -> Steps[dict[bytes, bytes | None]]:
         """Load some records, and note those that are newer than the scan."""
-        loaded = yield from self._storage.committed.read_many(keys)
+        rows = list(map(self._storage.meta.record_prefix.__add__, keys))
+        loaded = yield from self._state.read_listed(self._storage.database, rows, self._scan_revision)
         records = dict(zip(keys, loaded, strict=True))
         # Fast path: _is_newer_than_scan() without the call. revision_of() returns a tuple, so this is one too.
         scan_revision = (self._scan_revision,)

@@ -1,8 +1,9 @@
 """Answers a ``scan`` in the client, with ``list``, ``count`` and ``get_many``.
 
-This serves nodes that lack the operation, and scans beyond the store's limits. Pages are no snapshot, so the reader keeps a
-copy of what it reads, and notes the store's revision at each read. If the revisions differ, one batch reads everything again,
-and the scan is repeated on that copy. If there is too much to copy, the reply says that it is no snapshot.
+This serves scans beyond the store's limits. Usually all pages come from a held state. For ``iterator()`` and on nodes of 0.19.0
+they do not, so the reader keeps a copy of what it reads, and notes the store's revision at each read. If the revisions differ,
+one batch reads everything again, and the scan is repeated on that copy. If there is too much to copy, the reply says that it is
+no snapshot.
 
 A *row* is the key of a record or an index entry in the store, and a *key* is that of its object. *Bounds* are an
 inclusive lower and an exclusive upper row. A *probe* tests a condition by looking for an object's entry in another
@@ -16,8 +17,9 @@ from collections.abc import Callable, Iterable, Sequence
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
+from django_keyspace.exceptions import ValueTooLarge
 from django_keyspace.kv.reads.planner import RANGES_MAX, Range
-from django_keyspace.operations import PAGE_ROWS_MAX, Call, safe_read
+from django_keyspace.operations import PAGE_ROWS_MAX, Call
 from django_keyspace.operations.scan_questions import Bounds, Ranges
 from django_keyspace.operations.scan_walker import Page, beyond
 from django_keyspace.operations.scanner import Scanner
@@ -61,14 +63,14 @@ class _Copy(NamedTuple):
 
 
 class PagedReader:
-    """A :class:`~django_keyspace.operations.scan_walker.Reader` that blocks in ``execute``.
+    """A :class:`~django_keyspace.operations.scan_walker.Reader` that blocks in ``read``, which returns a result and a revision.
 
     ``_copy_budget`` is the number of rows that may still be copied. Once it is used up or set to 0, the reader no
     longer attempts a snapshot.
     """
 
-    def __init__(self, execute: Callable[[Call], Any], database: int, record_prefix: bytes) -> None:
-        self._execute = execute
+    def __init__(self, read: Callable[[Call], tuple[Any, int]], database: int, record_prefix: bytes) -> None:
+        self._read_with_revision = read
         self._database = database
         self._record_prefix = record_prefix
         self._copies: list[_Copy] = []  # in ascending order; they never overlap
@@ -156,7 +158,7 @@ class PagedReader:
 
     def contains(self, rows: list[bytes]) -> Sequence[object]:
         """Return a true value for each of these rows that exists."""
-        read = self._execute if self._probes_may_lag else self._read
+        read = self._read_late if self._probes_may_lag else self._read
         return self._get_values(rows, read)
 
     def look_up(self, rows: Iterable[bytes]) -> list[bytes]:
@@ -299,7 +301,10 @@ class PagedReader:
         return _Copy(low, high, rows, keys)
 
     def _read_batch(self, calls: list[Call]) -> list[Any]:
-        outcomes = self._read(("batch", calls))
+        try:
+            outcomes = self._read(("batch", calls))
+        except ValueTooLarge:  # a client does not split the batch of a held state
+            return list(map(self._read, calls))
         results = []
         for call, (status, result) in zip(calls, outcomes, strict=True):
             # A read that failed in the batch raises its error when it is sent alone.
@@ -308,8 +313,13 @@ class PagedReader:
 
     def _read(self, call: Call) -> Any:
         """Send a read, and note the revision of the store at which it was answered."""
-        result, revision, *_ = self._execute(safe_read(call))
+        result, revision = self._read_with_revision(call)
         self._revisions.add(revision)
+        return result
+
+    def _read_late(self, call: Call) -> Any:
+        """Send a read whose revision does not matter."""
+        result, _ = self._read_with_revision(call)
         return result
 
 

@@ -11,8 +11,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterable, Mapping, Sequence
-from typing import Any, Final, NamedTuple
+import math
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from typing import Any, Final, NamedTuple, TypeVar
 
 from django_keyspace.kv.access.base import Access
 from django_keyspace.kv.access.storage import Storage
@@ -27,10 +28,12 @@ from django_keyspace.kv.reads.batches import DecodedBatch
 from django_keyspace.kv.reads.cursor import open_cursor
 from django_keyspace.kv.reads.groups import Runs
 from django_keyspace.kv.reads.periods import with_date_ranges
+from django_keyspace.kv.reads.query_state import LATEST, QueryState, in_one_state
 from django_keyspace.kv.reads.scan_warning import warn_of_scan
 from django_keyspace.kv.records import Found
 from django_keyspace.operations.steps import Steps
 
+T = TypeVar("T")
 Rows = list[tuple[Row, Found]]
 """Rows, each with the record that it was read from; for a group, with its first record, if any was read."""
 _NO_RECORD: Final[Found] = (b"", b"")
@@ -63,30 +66,41 @@ class _Merging(NamedTuple):
 
 
 class Results:
-    """One run of a query. :meth:`start` makes it.
+    """One run of a query. The class methods answer a whole query from one state, except for :meth:`start`.
 
     Attributes:
         where: the query's condition, bound.
     """
 
     def __init__(
-        self, access: Access, query: Query, where: Term, order: Order, selected: list[Term], merging: _Merging | None
+        self,
+        access: Access,
+        state: QueryState,
+        query: Query,
+        where: Term,
+        order: Order,
+        selected: list[Term],
+        merging: _Merging | None,
     ) -> None:
         self._access = access
+        self._state = state
         self._storage = access.storage
         self._query = query
         self.where = where
         self._order = order
         self._selected = selected
         self._merging = merging
+        self._has_plain_objects = not selected and not query.merges_rows
         self._has_returned_groups = False
         if query.merges_rows:
-            self.cursor = open_cursor(access, where)
+            self.cursor = open_cursor(access, state, where)
         else:
-            self.cursor = open_cursor(access, where, order, query.low, query.high)
+            self.cursor = open_cursor(access, state, where, order, query.low, query.high)
 
     @classmethod
-    def start(cls, access: Access, query: Query, readings: Readings | None = None) -> Steps[Results]:
+    def start(
+        cls, access: Access, query: Query, readings: Readings | None = None, state: QueryState = LATEST
+    ) -> Steps[Results]:
         """Bind all terms of a query, which runs its subqueries, and return the object that reads its results.
 
         A query *merges rows* if it is grouped, or combines ``distinct()`` with ``values()``.
@@ -105,7 +119,48 @@ class Results:
         # Lookups such as joined__year=2025 become ranges that an index can serve. That needs the bound time zone.
         where = with_date_ranges(access.storage.meta, bound[query.where])
         order = tuple(sort._replace(term=bound[sort.term]) for sort in order)
-        return cls(access, query, where, order, [bound[term] for term in selected], merging)
+        return cls(access, state, query, where, order, [bound[term] for term in selected], merging)
+
+    @classmethod
+    def _in_one_state(
+        cls, access: Access, query: Query, readings: Readings | None, read: Callable[[Results], Steps[T]]
+    ) -> Steps[tuple[Results, T]]:
+        """Start a query and read from it, as often as it takes to see one state. Returns the last run and what it read."""
+        readings = {} if readings is None else readings
+
+        def attempt(state: QueryState) -> Steps[tuple[Results, T]]:
+            results = yield from cls.start(access, query, readings, state)
+            return results, (yield from read(results))
+
+        return in_one_state(access.storage, readings, attempt)
+
+    @classmethod
+    def all(cls, access: Access, query: Query, readings: Readings | None = None) -> Steps[list[Any]]:
+        """Return all results of a query."""
+        if query.shape != "object":
+            _, values = yield from cls._in_one_state(access, query, readings, lambda run: run.next_chunk(math.inf))
+            return values
+        # Making an object sends signals, so it waits until the query can no longer start again.
+        results, items = yield from cls._in_one_state(access, query, readings, cls._all_items)
+        return results._build_results(items)
+
+    @classmethod
+    def matches(
+        cls, access: Access, query: Query, readings: Readings | None = None, enough: int | None = None
+    ) -> Steps[tuple[Term, list[Found]]]:
+        """Return the bound condition of a query without groups, and the records that meet it.
+
+        Arguments:
+            enough: stop after the page that passes this number of records.
+        """
+        results, records = yield from cls._in_one_state(access, query, readings, lambda run: run.cursor.all(enough))
+        return results.where, records
+
+    @classmethod
+    def count(cls, access: Access, query: Query) -> Steps[int]:
+        """Return the number of a query's results."""
+        _, number = yield from cls._in_one_state(access, query, None, cls._count)
+        return number
 
     @classmethod
     def aggregate(cls, access: Access, query: Query, expressions: Mapping[str, object]) -> Steps[dict[str, Any]]:
@@ -121,20 +176,31 @@ class Results:
                 raise QueryError(f"aggregate() takes Count, Min, Max, Sum and Avg, not {expressions[name]!r:.80}.")
 
         readings: Readings = {}
+
+        def compute(results: Results) -> Steps[tuple[dict[Term, Term], Row]]:
+            bound = yield from _bind_terms(terms.values(), readings)
+            return bound, (yield from results._compute_aggregates(reductions_of(bound.values())))
+
         # In a query that merges rows, the fields that the aggregates read must be selected too.
-        results = yield from cls.start(access, query.with_columns_for(terms.values()), readings)
-        bound = yield from _bind_terms(terms.values(), readings)
-        row = yield from results._compute_aggregates(reductions_of(bound.values()))
+        _, (bound, row) = yield from cls._in_one_state(
+            access, query.with_columns_for(terms.values()), readings, compute
+        )
         return {name: resolver.output(bound[term]).evaluate(row) for name, term in terms.items()}
 
     def next_page(self) -> Steps[list[Any] | None]:
         """Return the next results, which may be none; None at the end."""
-        if not self._selected and not self._query.merges_rows:
-            page = yield from self.cursor.next_page()
-            deferred = self._query.deferred_fields()
-            return None if page is None else [self._access.instance(record, deferred) for _, record in page]
-        rows = yield from self._next_rows(self._selected)
-        return None if rows is None else self._build_results(rows)
+        items = yield from self._next_items()
+        return None if items is None else self._build_results(items)
+
+    def _next_items(self) -> Steps[list[Any] | None]:
+        """Return what the next results are built from: records for plain objects, and otherwise ``Rows``."""
+        return self.cursor.next_page() if self._has_plain_objects else self._next_rows(self._selected)
+
+    def _all_items(self) -> Steps[list[Any]]:
+        items = []
+        while (page := (yield from self._next_items())) is not None:
+            items += page
+        return items
 
     def next_chunk(self, size: float) -> Steps[list[Any]]:
         """Return at least ``size`` results, or all that remain."""
@@ -146,9 +212,13 @@ class Results:
             chunk += page
         return chunk
 
-    def _build_results(self, rows: Rows) -> list[Any]:
-        """Turn rows into what the caller gets: flat values, dicts, tuples, named tuples or annotated objects."""
+    def _build_results(self, items: list[Any]) -> list[Any]:
+        """Turn records or rows into what the caller gets: objects, flat values, dicts, tuples or named tuples."""
         query = self._query
+        if self._has_plain_objects:
+            deferred = query.deferred_fields()
+            return [self._access.instance(record, deferred) for _, record in items]
+        rows: Rows = items
         names = tuple(name for name, _ in query.selected())
         outputs = [query.resolver.output(term).evaluate for term in self._selected]
         if query.shape == "flat":
@@ -203,8 +273,9 @@ class Results:
         reductions = reductions_of(terms)
         # This also holds if there is no aggregate at all. Sums and the others need the values of every object.
         only_counts = all(isinstance(reduction.aggregate, Count) for reduction in reductions)
-        runs = (yield from Runs.of(self._access, self.where, keys)) if only_counts else None
+        runs = (yield from Runs.of(self._access, self._state, self.where, keys)) if only_counts else None
         rows = None
+        mark = self._state.mark()
         if runs is not None:
             counted_terms = self._counted_terms(keys, terms) if runs.has_values_of(fields_of(keys)) else None
             if counted_terms is not None:
@@ -212,6 +283,7 @@ class Results:
             elif not reductions:
                 rows = yield from self._groups_from_samples(runs, keys, terms)
         if rows is None:
+            self._state.discard_since(mark)
             rows = yield from self._groups_from_objects(keys, terms)
         if not rows and not keys and not is_impossible(self.where):
             # Without GROUP BY, SQL gives one row even for no objects.
@@ -283,11 +355,13 @@ class Results:
         other_fields = {name for term in terms for name in fields_outside_aggregates(term)}
         return counted_terms if self._query.columns is not None and other_fields <= {*fields_of(keys)} else None
 
-    def count(self) -> Steps[int]:
+    def _count(self) -> Steps[int]:
         """Return the number of results."""
         if self._query.merges_rows:
             return len((yield from self._next_rows([])) or ())
-        return (yield from open_cursor(self._access, self.where, (), self._query.low, self._query.high).count())
+        return (
+            yield from open_cursor(self._access, self._state, self.where, (), self._query.low, self._query.high).count()
+        )
 
     def _compute_aggregates(self, reductions: list[Reduction]) -> Steps[Row]:
         """Return a row with the result of each aggregate over all results of the query.
@@ -300,7 +374,7 @@ class Results:
         if all(map(self._has_shortcut, reductions)):
             for reduction in reductions:
                 row[reduction.slot] = yield from (
-                    self.count() if isinstance(reduction.aggregate, Count) else self._read_min_or_max(reduction)
+                    self._count() if isinstance(reduction.aggregate, Count) else self._read_min_or_max(reduction)
                 )
         elif not self._query.merges_rows:
             totals = Totals(reductions)
@@ -345,7 +419,7 @@ class Results:
         (column,) = reduction.children
         where = joined(self.where, Condition(str(column), "isnull", False))
         records = yield from open_cursor(
-            self._access, where, (Sort(column, isinstance(reduction.aggregate, Max)),), 0, 1
+            self._access, self._state, where, (Sort(column, isinstance(reduction.aggregate, Max)),), 0, 1
         ).all()
         if not records:
             return reduction.aggregate.default

@@ -15,7 +15,8 @@ from django_keyspace.exceptions import ValueTooLarge
 from django_keyspace.kv.access.storage import Storage
 from django_keyspace.kv.reads.paged_reader import PagedReader, ScanReply
 from django_keyspace.kv.reads.planner import QueryPlan
-from django_keyspace.operations import safe_read
+from django_keyspace.kv.reads.query_state import LATEST, QueryState
+from django_keyspace.operations import Call
 from django_keyspace.operations.packed_rows import pack_rows
 from django_keyspace.operations.scan_arguments import TIME_MS_MAX
 from django_keyspace.operations.scan_questions import Bounds, Candidate, Choice, Ranges
@@ -26,7 +27,7 @@ _UNPACKED_ROWS_MAX: Final = 5_000
 
 
 def scan(
-    storage: Storage, ranges: Ranges, question: Sequence[Any], rivals: Sequence[QueryPlan] = ()
+    storage: Storage, state: QueryState, ranges: Ranges, question: Sequence[Any], rivals: Sequence[QueryPlan] = ()
 ) -> Steps[ScanReply]:
     """Run a scan, and return its reply. The result in it is None if a rival has turned out to be cheaper.
 
@@ -44,15 +45,22 @@ def scan(
     timeout_ms = storage.alias_state.config.timeout_ms
     time_ms = min(timeout_ms * 2 // 5, TIME_MS_MAX)  # less than half, which leaves time for a retry
     call = "scan", database, prefix, _packed_if_long(question), rival_ranges, time_ms
+    mark = state.mark()
     try:
-        outcome, revision, *_ = yield safe_read(call)
+        outcome, revision = yield from state.read_with_revision(call)
     except ValueTooLarge:
         pass  # too many ranges or bytes for one call
     else:
         has_finished, result = outcome
         if has_finished:
             return ScanReply(result, revision)
-    reader = PagedReader(storage._execute, database, prefix)
+    state.discard_since(mark)
+    yield from state.hold()
+
+    def read(call: Call) -> tuple[Any, int]:
+        return storage._run(state.read_with_revision(call))
+
+    reader = PagedReader(read, database, prefix)
     reply: ScanReply = yield CallBlocking(partial(reader.scan, question, rival_ranges, ranges))
     return reply
 
@@ -72,7 +80,7 @@ def cheapest(
         candidate = Candidate(plan.bounds(), plan.lookup_count, weight)
         candidates.append(candidate)
         ranges += candidate.ranges
-    reply = yield from scan(storage, ranges, ("cheapest", candidates, cost_max))
+    reply = yield from scan(storage, LATEST, ranges, ("cheapest", candidates, cost_max))
     choice = Choice._make(reply.result)
     if choice.position is None:
         return None, choice.cost

@@ -17,6 +17,7 @@ from django_keyspace.kv.queries.terms import Term
 from django_keyspace.kv.reads.matches import Listing
 from django_keyspace.kv.reads.paged_reader import EXACT_MAX, ScanReply
 from django_keyspace.kv.reads.planner import QueryPlan
+from django_keyspace.kv.reads.query_state import QueryState
 from django_keyspace.kv.reads.scan_warning import warn_if_scan_passes_limit
 from django_keyspace.kv.reads.scans import scan
 from django_keyspace.kv.reads.ties import levels_of
@@ -50,6 +51,7 @@ class SliceScan:
     def __init__(
         self,
         storage: Storage,
+        state: QueryState,
         where: Term,
         plan: QueryPlan,
         low: int,
@@ -58,6 +60,7 @@ class SliceScan:
         rivals: list[QueryPlan],
     ) -> None:
         self._storage = storage
+        self._state = state
         self._where = where
         self._plan = plan
         self._low = low
@@ -69,16 +72,16 @@ class SliceScan:
         # The question of the next round:
         self._levels = levels_of(storage, plan)
         self._offset, self._size = first_window(plan, low, high)
-        # What earlier rounds have found:
         self._previous_key_count = 0
-        self._rejected_keys: set[bytes] = set()
 
     def read(self) -> Steps[list[Found] | None]:
         """Return the slice, reading in rounds until enough objects match or the rows end.
 
         Returns None if the scan gives way to a rival, or if too many objects would be loaded in vain.
         """
+        mark = self._state.mark()
         while True:
+            self._state.discard_since(mark)
             reply = yield from self._list_keys()
             if reply.result is None:
                 self.has_given_way = True
@@ -110,27 +113,22 @@ class SliceScan:
             if not scan_result.is_full:  # there are no further rows
                 return matches[low:high]
 
-            # The objects that were loaded in vain, in earlier rounds and in this one.
-            wasted = len(self._rejected_keys) + listing.loaded_count - len(matches)
+            wasted = listing.loaded_count - len(matches)
             if wasted >= self._wasted_max:
                 return None
-            if len(matches) < matches_max:  # no match was cut off, so all other objects have failed the condition
-                matching_keys = {key for key, _ in matches}
-                self._rejected_keys |= set(scan_result.keys) - matching_keys
             self._previous_key_count = len(scan_result.keys)
             self._size = _next_size(self._previous_key_count, unchanged_count, high)
 
     def _list_keys(self) -> Steps[ScanReply]:
-        records_max = 0 if self._rejected_keys else SMALL  # the scan would send the rejected records again
         size = min(self._size, UNLIMITED)  # a slice without an end, plus its spare rows, exceeds 64 bits
-        question = "slice", self._levels, self._plan.probes, self._offset, size, records_max
-        return scan(self._storage, self._levels[0].ranges, question, self._rivals)
+        question = "slice", self._levels, self._plan.probes, self._offset, size, SMALL
+        return scan(self._storage, self._state, self._levels[0].ranges, question, self._rivals)
 
     def _positions_may_have_shifted(self, reply: ScanReply) -> bool:
         """Return whether objects that moved during a paged scan may have shifted the positions that it counted."""
         if reply.is_snapshot:
             return False
-        if self._offset > EXACT_MAX:  # loading that many objects would cost too much, so the manual allows a shift
+        if self._offset > EXACT_MAX:  # loading that many objects would cost too much, so a shift is accepted
             return False
         has_skipped_entries = self._offset > 0 and self._plan.uses_index
         has_ordered_ties = len(self._levels) > 1
@@ -144,8 +142,9 @@ class SliceScan:
 
     def _make_listing(self, reply: ScanReply, scan_result: SliceResult) -> Steps[Listing]:
         """Return the objects that this round has to load."""
-        listing = Listing(self._storage, self._plan, self._where, reply, scan_result.keys, scan_result.records)
-        listing.keys = [key for key in listing.keys if key not in self._rejected_keys]
+        listing = Listing(
+            self._storage, self._state, self._plan, self._where, reply, scan_result.keys, scan_result.records
+        )
         listing.may_warn = False  # read() counts the objects of all rounds together
         if not self._offset:  # after an offset, a missed object might belong before the slice
             yield from listing.add_missed_keys()

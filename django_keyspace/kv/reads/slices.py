@@ -18,9 +18,11 @@ from django_keyspace.kv.access.storage import Storage
 from django_keyspace.kv.queries.terms import Term
 from django_keyspace.kv.reads.matches import FIRST_ROWS, KeyWalk, Listing, Matches
 from django_keyspace.kv.reads.planner import QueryPlan
+from django_keyspace.kv.reads.query_state import QueryState
 from django_keyspace.kv.reads.scans import cheapest
 from django_keyspace.kv.reads.slice_scan import SliceScan, first_window
 from django_keyspace.kv.records import Found
+from django_keyspace.operations import PAGE_ROWS_MAX
 from django_keyspace.operations.scan_questions import SMALL, UNLIMITED
 from django_keyspace.operations.steps import Steps
 
@@ -33,8 +35,9 @@ _KEYS_PER_WASTED_LOAD: Final = 8
 class Slice:
     """The results from ``low`` up to ``high``."""
 
-    def __init__(self, storage: Storage, where: Term, low: int, high: int) -> None:
+    def __init__(self, storage: Storage, state: QueryState, where: Term, low: int, high: int) -> None:
         self._storage = storage
+        self._state = state
         self._where = where
         self._low = low
         self._high = high
@@ -60,9 +63,11 @@ class Slice:
 
     def _read_by_probing(self, ordered: QueryPlan, rivals: list[QueryPlan]) -> Steps[list[Found]]:
         """Walk a plan whose probes decide which objects match. The scan itself notices if a rival is cheaper."""
+        mark = self._state.mark()
         records = yield from self._walk(ordered, UNLIMITED, rivals)
         if records is not None:
             return records
+        self._state.discard_since(mark)
         smallest = None
         if len(rivals) > 1:
             smallest, _ = yield from cheapest(self._storage, rivals, UNLIMITED)
@@ -91,9 +96,11 @@ class Slice:
             # The walk loads all objects up to the end of the slice, so it has a chance only if the limit is well above that.
             has_a_chance = 2 * self._high <= wasted_max and not self._scan_found_cheaper_rival
             if has_a_chance:
+                mark = self._state.mark()
                 records = yield from self._walk(ordered, wasted_max, rivals)
                 if records is not None:
                     return records
+                self._state.discard_since(mark)
             rival = rival or keys_only_rival  # even a large one is cheap enough
             count_limit = UNLIMITED
 
@@ -105,9 +112,9 @@ class Slice:
         """Read a plan from its beginning, and sort its matches if the query has an order."""
         matches: Matches
         if plan.uses_index:
-            matches = yield from Listing.of_all(self._storage, plan, self._where)
+            matches = yield from Listing.of_all(self._storage, self._state, plan, self._where)
         else:
-            matches = KeyWalk(self._storage, plan)
+            matches = KeyWalk(self._storage, self._state, plan, PAGE_ROWS_MAX if plan.sort else FIRST_ROWS)
         if not plan.sort and not plan.presorted:
             records = yield from matches.read_slice(self._low, self._high)
             return records or []
@@ -116,7 +123,7 @@ class Slice:
 
     def _read_by_sorting_keys(self, plan: QueryPlan, forward: bool) -> Steps[list[Found]]:
         """Read a slice in the order of the key: sort the keys of a plan, and load objects only until the slice is full."""
-        listing = yield from Listing.of_all(self._storage, plan, self._where, FIRST_ROWS)
+        listing = yield from Listing.of_all(self._storage, self._state, plan, self._where, FIRST_ROWS)
         # The objects before the slice need no loading if each key is known to be a match.
         skipped = self._low if plan.is_decided_by_keys and listing.is_snapshot else 0
         keys = sorted(listing.keys, reverse=not forward)
@@ -134,14 +141,14 @@ class Slice:
         # Records can be listed directly. A scan pays only if it orders ties, skips an offset, or joins several ranges.
         saves_calls = plan.has_exact_ranges and (offset > 0 or len(plan.ranges) > 1)
         if not plan.uses_index and not plan.sort and not saves_calls:
-            walk = KeyWalk(self._storage, plan, size)
+            walk = KeyWalk(self._storage, self._state, plan, size)
             walk.may_warn = wasted_max == UNLIMITED  # with a limit, the query has an index to fall back on
             return (yield from walk.read_slice(self._low, self._high, wasted_max))
 
         if not plan.ranges:  # the plan looks up single keys, so there is nothing to walk
             return (yield from self._read_whole_plan(plan))
 
-        scan = SliceScan(self._storage, self._where, plan, self._low, self._high, wasted_max, rivals)
+        scan = SliceScan(self._storage, self._state, self._where, plan, self._low, self._high, wasted_max, rivals)
         records = yield from scan.read()
         self._scan_found_cheaper_rival = scan.has_given_way
         return records

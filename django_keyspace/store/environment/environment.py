@@ -37,6 +37,7 @@ from django_keyspace.exceptions import ForeignStore, NoSpace, StorageError
 from django_keyspace.operations import MODELS_BASE, Limits
 from django_keyspace.operations.results import StoreStatus
 from django_keyspace.store import clock
+from django_keyspace.store.concurrency.held_states import HeldStates
 from django_keyspace.store.concurrency.reader_table import ReaderTable
 from django_keyspace.store.concurrency.writer_semaphore import WriterSemaphore
 from django_keyspace.store.environment.access_frequency import Usage
@@ -193,6 +194,7 @@ class Environment:
         read_cache: keeps the values in pieces that this process has joined.
         history: past revisions; only nodes add to it.
         usage: how often records are used.
+        held_states: the read transactions that queries keep open between their reads.
         opened_ms: when it was opened, by the wall clock.
         outgrown_bytes: file size at which the file should be compacted; see ``repair/compaction.py``.
     """
@@ -249,6 +251,9 @@ class Environment:
         self.history = RevisionHistory(self.opening_meta.log_ms, self.opening_meta.revision)
         self.page_bytes = int(self.lmdb.stat()["psize"])
         self.usage = Usage(folder.path, options.max_bytes, makes_file=not read_only)
+        self.held_states = HeldStates(
+            self.begin_read, lambda txn: self.read_meta(txn).revision, self.file_size, options.max_bytes
+        )
         self._size_checked_in = 0  # id of the last write transaction that checked the file's size
         self.outgrown_bytes = 2**63 if options.replicated else 2 * options.max_bytes + GROWTH_LEAST
 

@@ -151,6 +151,7 @@ class StoreHandle:
             # One statement, so that neither a reading thread nor an interrupt finds the handle half closed.
             self.environment, self.lock, self._presence, self.begin, self.pid = None, None, None, None, 0
             if environment is not None:
+                environment.held_states.end_all()
                 environment.close()
             if presence is not None:
                 presence.close()
@@ -203,12 +204,15 @@ class StoreHandle:
             raise
 
     def pause(self) -> dict[int, str]:
-        """Block new transactions until ``gate.open()``.
+        """Block new transactions until ``gate.open()``, and end the states that queries hold.
 
-        Return those that still run after a bounded wait, by thread id.
+        Return the transactions that still run after a bounded wait, by thread id.
         """
         self.cancel_copies()
-        return self.gate.shut(_QUIET_WAIT_S)
+        running = self.gate.shut(_QUIET_WAIT_S)
+        if (environment := self.current) is not None:
+            environment.held_states.end_all()
+        return running
 
     def cancel_copies(self) -> None:
         """Cancel the copies in progress, which would delay shutting the gate. Their callers retry."""
@@ -228,6 +232,8 @@ class StoreHandle:
             self.lock.close_inherited()
         if self._presence is not None:
             self._presence.close()
+        if self.environment is not None:
+            self.environment.held_states.after_fork()
         if self.environment is not None and running:
             _abandoned.append(self.environment)  # closing could wait for a thread that does not exist in this process
             self._refusal = (

@@ -97,6 +97,7 @@ class WritableStore(BaseStore):
         environment, lock = open_with_lock(
             self.folder, self.options, self._open_environment, on_lost=lambda: self._close(close_lock=False)
         )
+        environment.held_states.limit_bytes = lambda: self.eviction_limit_bytes
         meta = environment.opening_meta
         self._floor_ms = meta.log_ms
         self._seen_clock = (meta.log_ms, meta.boot_ms)

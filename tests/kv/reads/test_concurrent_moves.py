@@ -111,7 +111,7 @@ def test_an_object_that_stops_matching_is_left_out(monkeypatch: pytest.MonkeyPat
     Mover.objects.exists()
     monkeypatch.setattr("django_keyspace.kv.reads.cursor.SMALL", 0)  # the record is read after its entry
     between_calls(monkeypatch, Mover, lambda: Mover.objects.update(city="b"))
-    assert not list(Mover.objects.filter(city="a"))
+    assert not list(Mover.objects.filter(city="a").iterator())
 
 
 @pytest.mark.parametrize("order", [("score", "pk"), ("score", "-pk"), ("-score", "pk"), ("-score", "-pk")])

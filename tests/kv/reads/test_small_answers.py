@@ -253,16 +253,11 @@ def test_an_object_that_moves_before_it_is_loaded(
     monkeypatch.setattr("django_keyspace.store.reads.scans.RECORD_BYTES_MAX", 0)
     model = define(x=f.IntegerField(db_index=True))
     model.objects.bulk_create(model(pk=n, x=n) for n in range(3))
-    read_many = model._storage().committed.read_many
-
-    def move_and_read(keys: Any) -> Any:
-        monkeypatch.setattr(model._storage().committed, "read_many", read_many)
-        model(pk=0).update(x=9)
-        return read_many(keys)
-
-    monkeypatch.setattr(model._storage().committed, "read_many", move_and_read)
+    model.objects.exists()
+    moves = [lambda: model(pk=0).update(x=9)]
+    between_calls(monkeypatch, model, lambda: moves and moves.pop()())
     found = model.objects.filter(Q(x=0) | Q(x__gt=5)) if is_union else model.objects.order_by("x")[:1]
-    assert [each.x for each in found] == [9 if is_union else 1]
+    assert [each.x for each in found.iterator()] == [9 if is_union else 1]
 
 
 @pytest.mark.parametrize("reader", READERS)

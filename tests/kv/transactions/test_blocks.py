@@ -273,9 +273,9 @@ def test_an_invalidation_is_repeated_after_the_commit(by: str) -> None:
 def test_no_tagged_value_shows_a_repeated_read(define: Define) -> None:
     model = tags.register(define())
     with kv.atomic():
-        model.objects.count()
-        outside(model.objects.create)
-        assert cache.get_or_set("page", model.objects.count, tags=[model]) == 0
+        model.objects.filter(pk=1).count()
+        outside(lambda: model.objects.create(pk=1))
+        assert cache.get_or_set("page", model.objects.filter(pk=1).count, tags=[model]) == 0
     assert cache.get("page") is None
 
 

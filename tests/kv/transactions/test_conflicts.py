@@ -71,6 +71,8 @@ CONFLICTS = {
 COMMITS = {
     "other object": (lambda: tickets.get(pk=2), change(3, price=5)),
     "neighbouring value": (lambda: tickets.filter(buyer="ada").count(), add(9, "adb")),
+    "other field of a count": (lambda: tickets.filter(buyer="ada").count(), change(2, price=5)),
+    "other field of exists()": (lambda: tickets.filter(code=20).exists(), change(2, price=5)),
     "longer value": (lambda: tickets.filter(buyer="ada").count(), add(9, "adam")),
     "exclusive end": (lambda: list(tickets.filter(pk__lt=4)), change(4, price=5)),
     "exclusive start": (lambda: list(tickets.filter(pk__gt=3)), change(3, price=5)),
@@ -134,7 +136,7 @@ def test_an_expired_object_is_a_conflict() -> None:
         Receipt.objects.create()
 
 
-def test_reads_repeat_so_that_a_rival_causes_no_error_before_the_end() -> None:
+def test_reads_by_key_repeat_so_that_a_rival_causes_no_error_before_the_end() -> None:
     statements = []
     with pytest.raises(kv.Conflict), kv.atomic():
         ticket = tickets.get(pk=2)
@@ -142,9 +144,9 @@ def test_reads_repeat_so_that_a_rival_causes_no_error_before_the_end() -> None:
         outside(change(2, price=5))
         outside(add(9, code=next_code))
         assert tickets.get(pk=2).price == 10
-        assert not tickets.filter(code__gt=30).exists()
         ticket.save()
         tickets.create(pk=8, code=next_code)
+        assert tickets.filter(pk__gt=8).exists()
         statements.append("done")
     assert statements == ["done"]
 
