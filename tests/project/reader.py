@@ -21,7 +21,7 @@ SECTIONS = dict(section.split("\n", 1) for section in PAGE.split("\n## ")[1:])
 (NODE_UNIT,) = (block.text for block in blocks(read("docs/deploy/node.md")) if "[Service]" in block.text)
 FILE_NAME = re.compile(r"(?:#!.*\n)?\{?# (\S+/\S+)( \(replace the file\))?")
 NEEDS_ROOT_OR_NETWORK = ("python -m pip ", "useradd ", "chown ")
-RUNS_UNTIL_STOPPED = ("python manage.py runserver", "celery ")
+RUNS_UNTIL_STOPPED = ("python manage.py runserver", "python manage.py keyspace_worker")
 
 
 def unused_ports() -> Iterator[int]:
@@ -54,7 +54,7 @@ class Reader:
         # The page's commands find this Python under each of the names that they use.
         programs = self.project / ".venv/bin"
         programs.mkdir(parents=True)
-        for name, arguments in {"python": "", "celery": "-m celery", "gunicorn": "-m gunicorn"}.items():
+        for name, arguments in {"python": "", "gunicorn": "-m gunicorn"}.items():
             (programs / name).write_text(f'#!/bin/sh\nexec {shlex.quote(sys.executable)} {arguments} "$@"\n')
             (programs / name).chmod(0o755)
         self.environment["PATH"] = f"{programs}:{root}/usr/local/bin:{self.environment['PATH']}"
@@ -86,7 +86,7 @@ class Reader:
         if line.startswith(NEEDS_ROOT_OR_NETWORK):
             return ""
         if line.startswith(RUNS_UNTIL_STOPPED):
-            self.start(line.split(maxsplit=1)[0], self.localize(line))
+            self.start(line.split()[2], self.localize(line))
             return ""
         if line.startswith("systemctl "):
             _, action, *units = line.replace("enable --now", "start").split()

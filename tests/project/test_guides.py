@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import django
 import pytest
 
 from django_keyspace._platform import IS_WINDOWS
@@ -69,6 +70,33 @@ def test_the_commands_of_the_page_move_all_models(tmp_path: Path) -> None:
     for line in commands.splitlines():
         site.python(*line.split()[1:])
     assert site.shell("print(Player.objects.get().name)") == "ada"
+
+
+SIGN_UPS = """
+from contextlib import suppress
+from unittest.mock import patch
+from django_keyspace import kv
+from shop.tasks import sign_up
+with suppress(RuntimeError), patch("shop.tasks.welcome", **{"enqueue.side_effect": RuntimeError}):
+    sign_up("dan")
+with suppress(RuntimeError), kv.atomic(using="records"):
+    sign_up("eve")
+    raise RuntimeError
+sign_up("bob")
+"""
+
+
+@pytest.mark.skipif(django.VERSION < (6, 0), reason="django.tasks needs Django 6")
+def test_the_job_of_the_readme_commits_with_its_player(tmp_path: Path) -> None:
+    settings, tasks = examples("README.md")
+    site = Site(tmp_path, has_model=True, settings=settings)
+    site.write("shop/tasks.py", tasks)
+    site.shell(SIGN_UPS)
+    worker_output = site.manage("keyspace_worker", "--batch")
+    assert "Welcome, bob" in worker_output
+    # A job for eve would fail, because she does not exist.
+    assert "Traceback" not in worker_output
+    assert site.shell("print(Player.objects.get().name)") == "bob"
 
 
 LOG_IN = """

@@ -13,6 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 
+import django
 import pytest
 
 from tests.project.reader import PAGE, SECTIONS, Reader
@@ -69,7 +70,7 @@ def develop(reader: Reader) -> None:
     ada = Visitor(reader.site_port)
 
     def reload_site() -> None:
-        reader.stop("python")
+        reader.stop("runserver")
         reader.type("python manage.py runserver")
 
     reader.follow("Set up")
@@ -83,7 +84,7 @@ def develop(reader: Reader) -> None:
         evaluate(reader, f"Product.objects.update(price={price})", "python manage.py")
         assert f"Tea</a>: ${price}" in ada.open("/")
 
-    for heading in ("A counter", "Sessions", "Objects that change together", "A job"):
+    for heading in ("A counter", "Sessions", "Stock and orders", "A job", "A checkout"):
         reader.follow(heading)
     reload_site()
     assert "viewed 1 times" in ada.open("/products/1/")
@@ -92,12 +93,16 @@ def develop(reader: Reader) -> None:
     reader.type("python manage.py keyspace_clear --alias default --yes")
     assert ada.press_button("/cart/") == "Your order has the number 1."
 
+    buyers = [Visitor(reader.site_port) for _ in range(5)]
     with ThreadPoolExecutor(5) as pool:
-        answers = list(pool.map(Visitor.buy, [Visitor(reader.site_port) for _ in range(5)]))
+        answers = list(pool.map(Visitor.buy, buyers))
     assert answers.count("Sold out.") == 3
+    for buyer, answer in zip(buyers, answers, strict=True):
+        items_left = 1 if answer == "Sold out." else 0
+        assert f"Items in your cart: {items_left}" in buyer.open("/cart/")
     await_receipts(reader, ["Received $5. Thank you!"] * 3, "python manage.py")
-    reader.stop("celery")
-    reader.stop("python")
+    reader.stop("keyspace_worker")
+    reader.stop("runserver")
 
     assert "Ran 2 tests" in reader.follow("Tests")
     assert evaluate(reader, "Order.objects.count(), Stock.objects.get().left", "python manage.py") == "3 0"
@@ -153,6 +158,7 @@ def operate(reader: Reader) -> None:
 @pytest.mark.node
 @pytest.mark.timeout(600)
 @pytest.mark.skipif(sys.platform == "win32", reason="the guide deploys to Linux")
+@pytest.mark.skipif(django.VERSION < (6, 0), reason="django.tasks needs Django 6")
 def test_the_guide_from_start_to_end(reader: Reader) -> None:
     develop(reader)
     operate(reader)
@@ -160,5 +166,5 @@ def test_the_guide_from_start_to_end(reader: Reader) -> None:
     assert not list(blocks(SECTIONS["Where to go next"]))
 
 
-def test_the_guide_sets_no_option() -> None:
-    assert not re.search("OPTIONS|TIMEOUT|KEYSPACE =", PAGE)
+def test_the_guide_sets_no_option_but_the_alias_of_its_tasks() -> None:
+    assert re.findall("(?:OPTIONS|TIMEOUT|KEYSPACE =).*", PAGE) == ['OPTIONS": {"alias": "records"},']
