@@ -35,6 +35,11 @@ def has_tags(class_tag: str) -> bool:
     return class_tag in tracked_tags or class_tag in registered_tags
 
 
+def needs_deadlines(meta: Any) -> bool:
+    """Return whether a query must load the objects that it counts, so that the running computation expires with them."""
+    return meta.timeout is not None and computations.current() is not None and has_tags(meta.label_lower)
+
+
 def note_read(class_tag: str, records: Iterable[bytes] = ()) -> None:
     """Make the running computations depend on a model if it is tracked, and end with the first of these records to expire."""
     if computations.current() is None or not has_tags(class_tag):

@@ -221,6 +221,44 @@ def test_values_expire_with_their_objects() -> None:
     assert cache.get_or_set("declared", 2, tags=[racer]) == 1
 
 
+class Hold(kv.Model):
+    hall = models.IntegerField(db_index=True)
+
+    class Meta:
+        app_label, using, timeout = "django_keyspace", "default", 500
+
+
+def in_block(query: Callable[[], object]) -> object:
+    with kv.atomic():
+        return query()
+
+
+COUNTS: dict[str, tuple[Callable[[], object], object]] = {
+    "count": (Hold.objects.count, 41),
+    "indexed": (Hold.objects.filter(hall=1).count, 21),
+    "slice": (Hold.objects.all()[30:].count, 11),
+    "exists": (Hold.objects.filter(hall=1).exists, True),
+    "aggregate": (lambda: Hold.objects.aggregate(a=models.Count("*"), b=models.Count("pk")), {"a": 41, "b": 41}),
+    "groups": (
+        lambda: list(Hold.objects.values_list("hall").annotate(models.Count("pk")).order_by("hall")),
+        [(0, 20), (1, 21)],
+    ),
+    "distinct": (Hold.objects.values("hall").distinct().count, 2),
+    "transaction": (lambda: in_block(Hold.objects.filter(hall=1).count), 21),
+}
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("name", COUNTS)
+def test_counts_expire_with_their_objects(name: str) -> None:
+    query, expected = COUNTS[name]
+    tags.track()
+    Hold(hall=1).save(timeout=100)
+    Hold.objects.bulk_create(Hold(hall=number % 2) for number in range(40))
+    assert cache.get_or_set("value", query, 600) == query() == expected
+    assert 50 < cache.ttl("value") <= 101
+
+
 def test_a_model_is_a_tag_only_once_its_changes_invalidate() -> None:
     with pytest.raises(InvalidArgument, match=r"tags.register\(\) or tags.track\(\)"):
         cache.set("count", 0, tags=[Racer])
