@@ -39,7 +39,7 @@ def make_visitors(base: Any, alias: str, number: int) -> Any:
             editor.create_model(model)
     visitors = model.objects.db_manager(alias)
     for start in range(0, number, 10_000):
-        visitors.bulk_create(_visitor(model, n) for n in range(start, min(start + 10_000, number)))
+        visitors.in_batches().bulk_create(_visitor(model, n) for n in range(start, min(start + 10_000, number)))
     options = {
         "search_fields": ["name", "email"],
         "list_filter": ["city", "active"],

@@ -117,7 +117,7 @@ def make_tickets(base: Any, number: int) -> Any:
         for n, status in enumerate(statuses)
     )
     while part := list(itertools.islice(tickets, 5_000)):
-        model.objects.bulk_create(part)
+        model.objects.in_batches().bulk_create(part)
     return model.objects
 
 

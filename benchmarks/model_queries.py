@@ -122,7 +122,7 @@ def fill(players: Any, number: int, first: int | None = None) -> None:
     """Store so many players, or the first of them again. Three share a score, and ten a team."""
     ids = range(1, min(first or number, number) + 1)
     for start in range(0, len(ids), 10_000):
-        players.bulk_create(
+        players.in_batches().bulk_create(
             (
                 players.model(id=n, name=f"p{n}", score=n * 7919 % number // 3, team=n // 10, active=n % 4 > 0)
                 for n in ids[start : start + 10_000]

@@ -30,7 +30,7 @@ class Manager(manager.Manager[_T], models.Manager[_T]):
     def values_list(self, /, *args: Any, **kwargs: Any) -> QuerySet[Any]: ...
 
     all = none = filter = exclude = order_by = reverse = distinct = _derived
-    using = annotate = alias = only = defer = _derived
+    using = annotate = alias = only = defer = in_batches = _derived
 
 # Any passes for Django's metaclass, but keeps the plugin of django-stubs from applying the ORM's rules to Meta.
 class _Metaclass(metaclass.ModelBase, Any): ...

@@ -15,6 +15,7 @@ layout      ``m`` P 0 ``layout``                              msgpack: the defin
 fields      ``m`` P 0 ``fields``                              msgpack: the fields that all objects last fitted
 rules       ``m`` P 0 ``rules``                               msgpack: whether custom fields are converted (``field_rules.py``)
 placed      ``m`` P 0 ``placed:`` ``Meta.using``              empty: ``using()`` wrote the first object to this other alias
+turn        ``m`` P 0 ``turn``, perhaps a key's checksum      the writer that goes next; expires (``turns.py``)
 ==========  ================================================  ========================================================
 
 Values are in the order-preserving form of ``ordered_encoding.py``, so listings come in the order of Python's values. The name

@@ -23,7 +23,7 @@ from django_keyspace.kv import key_layout
 from django_keyspace.kv.aggregates import Accumulator
 from django_keyspace.kv.queries import functions, query
 from django_keyspace.kv.reads import batches, groups, periods
-from django_keyspace.kv.writes import bulk_writes
+from django_keyspace.kv.writes import bulk_writes, deletions
 from django_keyspace.store.records.record import HEADER_BYTES
 from tests.kv.changed_classes import define, erase
 from tests.support.outcomes import outcome
@@ -289,13 +289,13 @@ def test_deleting_whole_blocks_leaves_what_the_general_path_leaves(
                 model.objects.filter(pk=1).update(**{model._meta.field_names[-1]: 9})
             return delete(*arguments)
 
-        monkeypatch.setattr(bulk_writes, "delete_found", after_the_query)
+        monkeypatch.setattr(deletions, "delete_found", after_the_query)
         deleted = objects.delete()
         keys = [key for page in model._storage().pages(b"") for key, _ in page]
         erase(model, b"")
         return deleted, keys
 
-    fast = left_by(bulk_writes.delete_found)
+    fast = left_by(deletions.delete_found)
     assert fast == left_by(partial(bulk_writes.change_found, changes=bulk_writes.DELETE))
 
 

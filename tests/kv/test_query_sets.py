@@ -316,7 +316,7 @@ def test_bulk(ask: Ask) -> None:
     for note in made:
         note.rank += 100
         note.text = "changed"
-    assert ask(Note.objects, "bulk_update", made[:30], ["rank"], batch_size=8) == 30
+    assert ask(Note.objects.in_batches(), "bulk_update", made[:30], ["rank"], batch_size=8) == 30
     assert Note.objects.filter(rank__gte=100).count() == 30 and not Note.objects.filter(text="changed").exists()
     with pytest.raises(FieldError, match="not an object of"):
         ask(Note.objects, "bulk_create", [Person(name="a")])

@@ -1,15 +1,19 @@
-"""Keeps the write of an object together with its ``post_save`` or ``post_delete``."""
+"""Keeps the write of objects together with their ``post_save`` or ``post_delete``."""
 
 from __future__ import annotations
 
+import logging
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.backend.sync_async.shielding import call_in_thread, has_caller_left, run_to_completion
 from django_keyspace.exceptions import UnknownOutcome
 from django_keyspace.kv import signals
 from django_keyspace.operations.steps import Steppable, Steps
+
+logger = logging.getLogger("django_keyspace.kv")
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,13 +24,13 @@ class AnnouncedWrite:
         storage: runs the write.
         write: the steps of the write.
         signal: is sent if the write succeeds.
-        arguments: those of the signal. The write may add to them.
+        arguments: those of the signal, for each object. The write may add to them.
     """
 
     storage: Steppable
     write: Steps[bool]
     signal: signals.ModelSignal
-    arguments: dict[str, Any]
+    arguments: list[dict[str, Any]]
 
     def run(self) -> bool:
         """Write, send the signal, and return the write's result."""
@@ -35,14 +39,36 @@ class AnnouncedWrite:
         return result
 
     def announce(self, error: UnknownOutcome | None = None) -> None:
-        """Send the signal, unless the write's outcome is unknown. A transaction calls this after its commit."""
-        if error is None:
-            self.signal.send(**self.arguments)
+        """Send the signals, unless the write's outcome is unknown. A transaction calls this after its commit.
+
+        All objects are written by now, so a receiver's error is raised only after the signal of the last one.
+        """
+        if error is not None:
+            return
+        errors = []
+        for arguments in self.arguments:
+            try:
+                self.signal.send(**arguments)
+            except Exception as receiver_error:
+                reraise_interrupt(receiver_error)
+                errors.append(receiver_error)
+        _raise_first(errors)
 
     async def aannounce(self, error: UnknownOutcome | None = None) -> None:
         """Async version of :meth:`announce`."""
-        if error is None:
-            await self._send()
+        if error is not None:
+            return
+        if not self.signal._has_async_receivers(self.arguments[0]["sender"]):
+            await call_in_thread(self.announce)
+            return
+        errors = []
+        for arguments in self.arguments:
+            try:
+                await self._send(arguments)
+            except Exception as receiver_error:
+                reraise_interrupt(receiver_error)
+                errors.append(receiver_error)
+        _raise_first(errors)
 
     async def arun(self) -> bool:
         """Async version of :meth:`run`."""
@@ -53,8 +79,15 @@ class AnnouncedWrite:
         await self.aannounce()
         return result
 
-    async def _send(self) -> None:
-        if self.signal._has_async_receivers(self.arguments["sender"]) and not has_caller_left():
-            await self.signal.asend(**self.arguments)
-        else:  # asend() would need the thread of a request that may have ended
-            await call_in_thread(partial(self.signal.send, **self.arguments))
+    async def _send(self, arguments: dict[str, Any]) -> None:
+        if has_caller_left():  # asend() would need the thread of a request that may have ended
+            await call_in_thread(partial(self.signal.send, **arguments))
+        else:
+            await self.signal.asend(**arguments)
+
+
+def _raise_first(errors: list[Exception]) -> None:
+    if len(errors) > 1:
+        logger.error("Receivers have failed for %d further objects.", len(errors) - 1, exc_info=errors[-1])
+    if errors:
+        raise errors[0]

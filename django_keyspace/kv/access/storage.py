@@ -60,7 +60,7 @@ class Storage(EffectRunner):
         self._asend_operation = alias_state.safe_engine.aexecute
 
     def attempts(self) -> Iterator[None]:
-        """Allow retries of a write for the alias's ``timeout_ms``, and at least 100 attempts, then raise Conflict."""
+        """Allow the retries of a write, and then raise Conflict. See ``attempts.py``."""
         return object_attempts(self.alias_state.config.timeout_ms, self.meta.label)
 
     def pages(self, prefix: bytes) -> Iterator[list[Found]]:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import inspect
 import logging
-import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
@@ -13,7 +13,6 @@ from typing import Any, Final, TypeVar, cast, overload
 
 from asgiref.sync import iscoroutinefunction
 
-from django_keyspace._platform import steady_s
 from django_keyspace._utils.quoting import shown
 from django_keyspace.backend.aliases import keyspace_cache
 from django_keyspace.backend.batch import Atomic
@@ -25,15 +24,15 @@ from django_keyspace.backend.direct_writes import (
     require_inherited_commit,
 )
 from django_keyspace.backend.sync_async.shielding import call_in_thread, run_to_completion
-from django_keyspace.client.timers import asleep
 from django_keyspace.exceptions import InvalidArgument, NotSupported, UnknownOutcome
 from django_keyspace.kv.access.rollbacks import refuse_broken_transaction, warn_on_rollback
 from django_keyspace.kv.access.transaction import Transaction, open_transaction
-from django_keyspace.kv.attempts import limited_attempts, pause_after_loss_s
 from django_keyspace.kv.errors import CheckViolation, Conflict, ConstraintViolation, DuplicateValue
 from django_keyspace.kv.transactions.commit import Commit
 from django_keyspace.kv.transactions.key_calls import BlockForCache, KeyCalls
 from django_keyspace.kv.transactions.postponed_jobs import drop_postponed_jobs_on_rollback
+from django_keyspace.kv.transactions.retries import Retries
+from django_keyspace.kv.writes.turns import Turns
 from django_keyspace.operations import MODELS_BASE
 from django_keyspace.operations.steps import Steps, map_calls
 
@@ -52,7 +51,7 @@ _ERROR_AFTER_COMMIT: Final = "An error has followed the commit of a kv.atomic() 
 class _Outermost:
     """An outermost block, which begins a transaction and commits it."""
 
-    def __init__(self, alias: str, is_repeated: bool) -> None:
+    def __init__(self, alias: str, turns: Turns | None) -> None:
         cache = keyspace_cache(alias)
         if is_guarded(cache):
             raise NotSupported(
@@ -60,9 +59,9 @@ class _Outermost:
                 "the outer block."
             )
         require_inherited_commit()
-        self.transaction = Transaction(alias, MODELS_BASE + cache._alias_state.config.database, is_repeated)
+        self.transaction = Transaction(alias, MODELS_BASE + cache._alias_state.config.database, turns is not None)
         self.keys = KeyCalls(cache, self.transaction)
-        self.commit = Commit(cache, self.transaction)
+        self.commit = Commit(cache, self.transaction, turns)
         self._cache = cache
         self._for_cache = BlockForCache(self.transaction, self.keys)
 
@@ -204,10 +203,11 @@ _entered: Final[ContextVar[tuple[_Outermost | _Inner, ...]]] = ContextVar("djang
 """The blocks of the open ``with`` statements. Like Django's, one ``atomic()`` object may serve several at once."""
 
 
-def _make_block(alias: str, is_repeated: bool = False) -> _Outermost | _Inner:
+def _make_block(alias: str, turns: Turns | None = None) -> _Outermost | _Inner:
+    """Return a new block. Only a function that is repeated after a conflict has ``turns``."""
     transaction = open_transaction()
     if transaction is None:
-        return _Outermost(alias, is_repeated)
+        return _Outermost(alias, turns)
     if transaction.alias != alias:
         raise NotSupported(
             f"kv.atomic(using={alias!r}) cannot be part of kv.atomic(using={transaction.alias!r}), because a commit "
@@ -216,29 +216,9 @@ def _make_block(alias: str, is_repeated: bool = False) -> _Outermost | _Inner:
     return _Inner(transaction, cast(KeyCalls, _keys.get()))
 
 
-class _Retries:
-    """Decides whether a function runs again, by the limits and pauses of a single write."""
-
-    def __init__(self, alias: str) -> None:
-        timeout_ms = keyspace_cache(alias)._alias_state.config.timeout_ms
-        self._attempts = limited_attempts(timeout_ms, "the data of a kv.atomic() block")
-        self._losses = 0
-        self._began_s = 0.0
-
-    def begin_attempt(self) -> None:
-        """Raise Conflict if the attempts are used up."""
-        next(self._attempts)
-        self._began_s = steady_s()
-
-    def pause_s(self) -> float:
-        """Count a lost attempt, and return how long to wait before the next."""
-        self._losses += 1
-        return pause_after_loss_s(self._losses, steady_s() - self._began_s)
-
-
-def _has_lost(block: _Outermost | _Inner, error: Conflict) -> bool:
-    """Return whether a conflict is that of the block's own commit, and not that of a save or a receiver."""
-    return isinstance(block, _Outermost) and error is block.commit.conflict
+def _lost_commit(block: _Outermost | _Inner, error: Conflict) -> Commit | None:
+    """Return the block's own commit if that has raised a conflict, and None if a save or a receiver has."""
+    return block.commit if isinstance(block, _Outermost) and error is block.commit.conflict else None
 
 
 class AtomicBlock:
@@ -277,31 +257,40 @@ class AtomicBlock:
             )
 
         def call(*args: Any, **kwargs: Any) -> Any:
-            retries = _Retries(self._alias)
-            while True:
-                retries.begin_attempt()
-                block = _make_block(self._alias, self._retry)
-                try:
-                    with block:
-                        return _refuse_coroutine(function(*args, **kwargs))
-                except Conflict as error:
-                    if not (self._retry and _has_lost(block, error)):
-                        raise
-                time.sleep(retries.pause_s())
+            retries = Retries(self._alias)
+            try:
+                while True:
+                    retries.begin_attempt()
+                    block = _make_block(self._alias, retries.turns if self._retry else None)
+                    try:
+                        with block:
+                            return _refuse_coroutine(function(*args, **kwargs))
+                    except Conflict as error:
+                        if not (self._retry and (commit := _lost_commit(block, error))):
+                            raise
+                    retries._run(retries.wait(commit.contested_turns))
+            except BaseException as error:
+                retries._run(retries.turns.release(error))
+                raise
 
         async def acall(*args: Any, **kwargs: Any) -> Any:
             await await_inherited_commit()
-            retries = _Retries(self._alias)
-            while True:
-                retries.begin_attempt()
-                block = _make_block(self._alias, self._retry)
-                try:
-                    async with block:
-                        return await function(*args, **kwargs)
-                except Conflict as error:
-                    if not (self._retry and _has_lost(block, error)):
-                        raise
-                await asleep(retries.pause_s())
+            retries = Retries(self._alias)
+            try:
+                while True:
+                    retries.begin_attempt()
+                    block = _make_block(self._alias, retries.turns if self._retry else None)
+                    try:
+                        async with block:
+                            return await function(*args, **kwargs)
+                    except Conflict as error:
+                        if not (self._retry and (commit := _lost_commit(block, error))):
+                            raise
+                    await retries._arun(retries.wait(commit.contested_turns))
+            except (Exception, asyncio.CancelledError) as error:
+                if retries.turns.held:
+                    await run_to_completion(retries._arun(retries.turns.release(error)))
+                raise
 
         return cast(Function, functools.wraps(function)(acall if iscoroutinefunction(function) else call))
 

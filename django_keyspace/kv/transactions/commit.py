@@ -1,11 +1,13 @@
 """Sends a transaction as one ``atomic`` operation.
 
 Its conditions are those of the written models' schemas, then what the block has read, then the block's conditions on
-keys. Its calls are those on keys, then the last state of each record and index entry.
+keys, and last that no other writer has the turn. Its calls are those on keys, then the last state of each record and index
+entry.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any
 
 from django_keyspace._utils.quoting import shown
@@ -16,6 +18,7 @@ from django_keyspace.kv.access.view import Condition
 from django_keyspace.kv.attempts import limited_attempts
 from django_keyspace.kv.codec.codec import make_record
 from django_keyspace.kv.errors import Conflict
+from django_keyspace.kv.writes.turns import FEW_OBJECTS, Turns, model_turn, turns_to_respect, turns_to_take
 from django_keyspace.operations import Call, Expire, ops
 from django_keyspace.operations.steps import Steps, map_calls
 from django_keyspace.store.records.record import payload_of
@@ -26,10 +29,13 @@ class Commit(EffectRunner):
 
     Attributes:
         conflict: the error that the commit has raised because of a rival, if any.
+        contested_turns: the turns that would have prevented that conflict.
     """
 
-    def __init__(self, cache: KeyspaceCache, transaction: Transaction) -> None:
+    def __init__(self, cache: KeyspaceCache, transaction: Transaction, turns: Turns | None) -> None:
         self.conflict: Conflict | None = None
+        self.contested_turns: list[bytes] = []
+        self._turns = turns or Turns(transaction.view.database)
         self._cache = cache
         self._transaction = transaction
         # With the cache's own engine, on_error="miss" could bypass the store, and delete the block's keys later.
@@ -48,6 +54,7 @@ class Commit(EffectRunner):
             return outcome
         if self._transaction.view.pending:
             return (yield from self._send([], []))
+        yield from self._turns.release()
         self._transaction.is_committed = True
         return True, []
 
@@ -63,17 +70,26 @@ class Commit(EffectRunner):
         read_conditions = self._read_conditions()
         object_calls, sample_keys = view.final_calls()
         # All keys with one expiry share their new revision and deadline, so one of each is read back.
-        calls = [*key_calls, *object_calls, ("get_many", view.database, list(sample_keys.values()))]
+        read_back = ("get_many", view.database, list(sample_keys.values()))
+        turn_keys = turns_to_respect(_records_among(view.pending))
         for _ in limited_attempts(self._cache._alias_state.config.timeout_ms, "the definition of a model"):
             schemas = transaction.schemas.values()
             schema_conditions = [condition for schema in schemas for condition in schema.state.conditions]
-            is_applied, result = yield from ops.atomic([*schema_conditions, *read_conditions, *key_conditions], calls)
+            conditions = [*schema_conditions, *read_conditions, *key_conditions]
+            turn_conditions = self._turns.conditions(turn_keys)
+            calls = [*key_calls, *object_calls, *self._turns.release_calls(), read_back]
+            is_applied, result = yield from ops.atomic([*conditions, *turn_conditions], calls)
             # After a failure, the result is the position of the condition that does not hold.
-            if is_applied or result >= len(schema_conditions):
+            if is_applied or len(schema_conditions) <= result < len(conditions):
                 break
-            yield from self._reread_schemas()
+            if result < len(schema_conditions):
+                yield from self._reread_schemas()
+            else:
+                _, (_, turn_key) = turn_conditions[result - len(conditions)]
+                yield from self._turns.wait_for(turn_key)
         if is_applied:
             transaction.is_committed = True
+            self._turns.note_released()
             self._replace_pending_records(dict(zip(sample_keys, result[-1], strict=True)))
             return True, result[: len(key_calls)]
         position = result - len(schema_conditions)
@@ -97,11 +113,30 @@ class Commit(EffectRunner):
         return on_objects + on_keys
 
     def _outdated_read(self, failed_condition: tuple[int, Condition]) -> Conflict:
-        database, (_, key, *_) = failed_condition
+        database, (kind, key, *_) = failed_condition
         if database == self._cache._database:
             name = shown(key.decode(errors="replace"), 80)
             return self._conflict(f"The key {name}, which the block had read, has changed or expired")
+        self.contested_turns = self._turns_against(kind, key)
         return self._conflict(f"Objects of {_model_prefix_in(key)} that the block had read have changed or expired")
+
+    def _turns_against(self, kind: str, key: bytes) -> list[bytes]:
+        """Return the turns that keep rivals from breaking a condition on objects again."""
+        view = self._transaction.view
+        turn_key = model_turn(key)
+        read_keys = _records_among(read_key for _, read_key, *_ in view.conditions)
+        # A block that has read many objects of the model would lose over another one next time.
+        has_read_many = sum(model_turn(read_key) == turn_key for read_key in read_keys) > FEW_OBJECTS
+        if kind == "range" or key not in read_keys or has_read_many:
+            return [turn_key]
+        # The same goes for the other objects that it changes, such as both accounts of a transfer.
+        changed_keys = [
+            read_key
+            for read_kind, read_key, *_ in view.conditions
+            if read_kind == "revision" and read_key in view.pending
+        ]
+        contested_keys = {key, *_records_among(changed_keys)}
+        return turns_to_take(contested_keys if len(contested_keys) <= FEW_OBJECTS else [key])
 
     def _reread_schemas(self) -> Steps[None]:
         """Take over the current schemas. Raises Conflict unless the block's reads and writes still fit them."""
@@ -134,6 +169,11 @@ class Commit(EffectRunner):
             return record if sample is None else make_record(payload_of(record), sample)
 
         self._transaction.objects.replace_records(committed_record)
+
+
+def _records_among(keys: Iterable[bytes]) -> list[bytes]:
+    """Return the keys of records, without those of index entries. See ``key_layout.py``."""
+    return [key for key in keys if key.startswith(b"r")]
 
 
 def _model_prefix_in(key: bytes) -> str:

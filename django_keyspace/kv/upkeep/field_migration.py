@@ -8,6 +8,7 @@ from django_keyspace.kv.access.storage import Storage
 from django_keyspace.kv.access.store_access import StoreAccess
 from django_keyspace.kv.records import Data, Found
 from django_keyspace.kv.schema.field_conversion import Consent, FieldConversion, Findings
+from django_keyspace.kv.writes.commit_size import PART_OBJECTS
 from django_keyspace.kv.writes.indexed_writes import Writer
 from django_keyspace.operations.steps import Steps
 
@@ -25,4 +26,4 @@ def rewrite(storage: Storage, rows: Iterable[Found], consent: Consent) -> Steps[
 
     writer = Writer(StoreAccess(storage), edit, tolerates_duplicates=is_building)
     prefix_bytes = len(storage.meta.record_prefix)
-    return (yield from writer.run((key[prefix_bytes:], record) for key, record in rows))
+    return (yield from writer.run([(key[prefix_bytes:], record) for key, record in rows], PART_OBJECTS))

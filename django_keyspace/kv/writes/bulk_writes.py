@@ -2,7 +2,7 @@
 
 *Data* is a dict of an object's stored values by field name, and a ``Found`` is a pair of its key and its record. A
 ``Writer`` stores what ``edit(key, old_record, old_data)`` returns, and skips the object if that is None. It calls the
-edit again if another process writes the object meanwhile. Objects are written in *blocks*, each of which is atomic.
+edit again if another process writes the object meanwhile. A call is one commit, unless it has a ``part_size``.
 
 The writer's third argument returns the timeout for an object's key, or ``UNSET`` if the caller has given none.
 """
@@ -18,56 +18,59 @@ from django_keyspace.exceptions import InvalidArgument
 from django_keyspace.kv.access.base import Access
 from django_keyspace.kv.access.storage import Storage
 from django_keyspace.kv.codec.codec import UNSET
-from django_keyspace.kv.errors import DuplicateValue, ModelChanged
+from django_keyspace.kv.errors import DuplicateValue
 from django_keyspace.kv.queries.terms import Readings, Term
 from django_keyspace.kv.records import Data, Found
-from django_keyspace.kv.schema.index_status import IndexState
+from django_keyspace.kv.writes import commit_size
 from django_keyspace.kv.writes.changes import checked_changes
 from django_keyspace.kv.writes.ids import give_ids
-from django_keyspace.kv.writes.indexed_writes import (
-    BLOCK_KEYS,
-    BLOCK_OBJECTS,
-    BLOCK_OBJECTS_MAX,
-    DELETE,
-    Write,
-    Writer,
-    enforce_checks,
-    note_write,
-    partial_write,
-)
-from django_keyspace.kv.writes.invalidation import is_watched, with_invalidation
+from django_keyspace.kv.writes.indexed_writes import DELETE, Write, Writer, enforce_checks
 from django_keyspace.kv.writes.object_updates import note_change
 from django_keyspace.kv.writes.saves import insert
-from django_keyspace.operations import Call
+from django_keyspace.kv.writes.turns import FEW_OBJECTS, TURN_S_MAX, Turns, model_turn
 from django_keyspace.operations.steps import Steps
-from django_keyspace.store.records.record import unchanged
 
 if TYPE_CHECKING:
     from django_keyspace.kv.model import Model
 
 
-def block_size(batch_size: int | None) -> int:
-    """Return the number of objects in a block for the ``batch_size`` argument."""
-    if batch_size is None:
-        return BLOCK_OBJECTS
-    size = checked_integer("batch_size", batch_size, least=1)
-    return min(size, BLOCK_OBJECTS_MAX)
+def part_size_of(in_batches: bool, batch_size: int | None = None) -> int | None:
+    """Return the number of objects in one part, or None for a call that is one commit."""
+    size = commit_size.PART_OBJECTS if batch_size is None else checked_integer("batch_size", batch_size, least=1)
+    return min(size, commit_size.OBJECTS_MAX) if in_batches else None
 
 
-def create(access: Access, objs: Sequence[Model], size: int, ignore_conflicts: bool, timeout: object) -> Steps[None]:
+def is_limited(access: Access, part_size: int | None) -> bool:
+    """Return whether a call has the limits of ``commit_size.py``. A transaction has its own."""
+    return access.is_direct and part_size is None
+
+
+def create(
+    access: Access, objs: Sequence[Model], part_size: int | None, ignore_conflicts: bool, timeout: object
+) -> Steps[None]:
     """Store new objects. See ``QuerySet.bulk_create``."""
     storage = access.storage
+    if is_limited(access, part_size):
+        commit_size.refuse_oversized(storage.meta.label, len(objs))
     readings: Readings = {}
     rows = [(obj, storage.codec.new_data(obj, readings=readings)) for obj in objs]
     yield from give_ids(storage, [data for _, data in rows], check_highest=True)
     if not ignore_conflicts:
-        return (yield from insert(access, rows, timeout, size))
+        return (yield from insert(access, rows, timeout, part_size))
     for _, data in rows:  # the writer sees only the free objects, and the error should not depend on what is stored
         enforce_checks(storage, data)
-    for _ in storage.attempts():
-        with contextlib.suppress(DuplicateValue):  # another process was faster
+    turns = Turns(storage.database)
+
+    def insert_free_rows() -> Steps[None]:
+        for _ in storage.attempts():
             free = yield from _without_conflicts(access, rows)
-            return (yield from insert(access, free, timeout, size))
+            with contextlib.suppress(DuplicateValue):  # another process was faster
+                return (yield from insert(access, free, timeout, part_size, turns))
+            # Each loss takes an object off the list, so a short list needs no turn.
+            if is_limited(access, part_size) and len(free) > FEW_OBJECTS:
+                yield from turns.take([model_turn(storage.meta.record_prefix)], TURN_S_MAX)
+
+    yield from turns.released_after(insert_free_rows())
 
 
 def _without_conflicts(access: Access, rows: list[tuple[Model, Data]]) -> Steps[list[tuple[Model, Data]]]:
@@ -102,7 +105,9 @@ def _drop_orphans_among(storage: Storage, entries: list[bytes]) -> Steps[None]:
             yield from storage.schema.drop_if_orphan(entry)
 
 
-def update_objects(access: Access, objs: Sequence[Model], names: Sequence[str], where: Term, size: int) -> Steps[int]:
+def update_objects(
+    access: Access, objs: Sequence[Model], names: Sequence[str], where: Term, part_size: int | None
+) -> Steps[int]:
     """Store some fields of the objects that meet a condition, for ``bulk_update()``. Returns their number."""
     storage = access.storage
     # The condition and all objects share these, so that Now() has one value throughout.
@@ -131,10 +136,12 @@ def update_objects(access: Access, objs: Sequence[Model], names: Sequence[str], 
     keys = sorted(changes_by_key)
     records = yield from storage.committed.read_many(keys)
     writer = Writer(access, edit, lambda key: UNSET, on_stored)
-    return (yield from writer.run(zip(keys, records, strict=True), size))
+    return (yield from writer.run(zip(keys, records, strict=True), part_size))
 
 
-def change_found(access: Access, query_results: list[Found], where: Term, changes: Data) -> Steps[int]:
+def change_found(
+    access: Access, query_results: list[Found], where: Term, changes: Data, part_size: int | None = None
+) -> Steps[int]:
     """Change or :data:`DELETE` the results of a query. An object that has changed since must still meet the condition."""
     storage = access.storage
     records = dict(query_results)
@@ -152,57 +159,7 @@ def change_found(access: Access, query_results: list[Found], where: Term, change
     if not records:
         return 0
     writer = Writer(access, edit, lambda key: UNSET)
-    return (yield from writer.run(records.items()))
-
-
-def delete_found(access: Access, query_results: list[Found], where: Term) -> Steps[int]:
-    """Delete the results of a query, and return how many were deleted.
-
-    Fast path for :func:`change_found`: it plans whole blocks instead of each object. That requires complete indexes and
-    objects of the current definition. Otherwise, and for a block that fails, the general path takes over.
-    """
-    storage = access.storage
-    access.require_writable()
-    if not access.is_direct:
-        return (yield from change_found(access, query_results, where, DELETE))
-    state = yield from storage.schema.for_writing()
-    meta = storage.meta
-    # A block's keys are limited too, and each object has a record and up to one entry in each index.
-    size = min(BLOCK_OBJECTS, BLOCK_KEYS // (1 + len(meta.indexes)))
-    blocks = [query_results[start : start + size] for start in range(0, len(query_results), size)]
-    calls = None
-    if meta.version == 1 and state.is_verified and state.ready >= meta.indexes.keys():  # each object owns its entries
-        with contextlib.suppress(KeyError, InvalidArgument, ModelChanged):  # written by another definition of the model
-            calls = [_deletion(storage, state, block) for block in blocks]
-    if calls is None:
-        return (yield from change_found(access, query_results, where, DELETE))
-    with partial_write(storage) as progress:
-        for block, call in zip(blocks, calls, strict=True):
-            if is_watched(storage):
-                done, _ = yield with_invalidation(storage, call, [(record, None) for _, record in block])
-            else:
-                done, _ = yield call
-            if done:
-                note_write(access)
-                progress.done += len(block)
-            else:  # an object or the schema has changed since the query
-                progress.done += yield from change_found(access, block, where, DELETE)
-    return progress.done
-
-
-def _deletion(storage: Storage, state: IndexState, records: list[Found]) -> Call:
-    """Return the atomic block that deletes some objects with their index entries, unless one of them has changed."""
-    database = storage.database
-    prefix = storage.meta.record_prefix
-    keys = [key for key, _ in records]
-    objects_data = storage.codec.data_of_many([record for _, record in records])
-    if storage.codec.fields.has_renames:
-        objects_data = list(map(storage.codec.fields.renamed, objects_data))
-    deleted_keys = [prefix + key for key in keys]
-    conditions = [(database, unchanged(key, record)) for key, (_, record) in zip(deleted_keys, records, strict=True)]
-    for index in storage.meta.indexes.values():
-        deleted_keys += index.entries(objects_data, keys)
-    return "atomic", [*state.conditions, *conditions], [("delete_many", database, sorted(deleted_keys))]
+    return (yield from writer.run(records.items(), part_size))
 
 
 def load(access: Access, items: Sequence[tuple[Model, object]], keep_existing: bool) -> Steps[int]:
@@ -236,4 +193,4 @@ def load(access: Access, items: Sequence[tuple[Model, object]], keep_existing: b
 
     records = yield from storage.committed.read_many(list(data_and_timeouts))
     writer = Writer(access, edit, timeout_of)
-    return (yield from writer.run(zip(data_and_timeouts, records, strict=True)))
+    return (yield from writer.run(zip(data_and_timeouts, records, strict=True), commit_size.PART_OBJECTS))

@@ -7,6 +7,7 @@ from django_keyspace.kv.access.storage import Storage
 from django_keyspace.kv.access.store_access import StoreAccess
 from django_keyspace.kv.errors import ModelChanged
 from django_keyspace.kv.records import Found
+from django_keyspace.kv.writes.commit_size import PART_OBJECTS
 from django_keyspace.kv.writes.indexed_writes import Writer
 from django_keyspace.operations.steps import Steps
 
@@ -24,7 +25,7 @@ def store_defaults(storage: Storage, records: list[Found]) -> Steps[list[Found]]
     try:
         # The writer adds the defaults to the data that it passes to the edit, so the edit only has to return that.
         writer = Writer(StoreAccess(storage), lambda key, old, data: data, tolerates_duplicates=True)
-        yield from writer.run(unfilled.items())
+        yield from writer.run(unfilled.items(), PART_OBJECTS)
     except NoSpace as error:
         raise ModelChanged(
             f"Objects of {storage.meta.label} need a default for a new field, but the store is full. Make room, and run "

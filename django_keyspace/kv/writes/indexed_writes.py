@@ -1,9 +1,10 @@
 """Writes objects with their index entries, in atomic blocks. Every save, update and delete goes through here.
 
 A block has these conditions: the schema is as known, each record is as it was read, and each unique entry has the expected
-owner. If one fails, nothing was written. The block is then read again and retried in halves, so that a busy object holds up
-only itself. A writer that keeps losing one object pauses for a random time, so that the rivals take turns. Inside
-``kv.atomic()``, the same block is applied to the transaction's pending writes instead.
+owner. If one fails, nothing was written, and the objects are read again. A write of several objects then takes a turn
+(``turns.py``), so that busy writers cannot starve it. If it may go in parts, it is retried in halves instead. A write of one
+object that keeps losing pauses for a random time. Inside ``kv.atomic()``, the same block is applied to the transaction's
+pending writes instead.
 
 An *entry* is the key of an index entry in the store. Its value is the key of its object, the *owner*, and it has that
 object's deadline. *Data* is a dict of an object's stored values by field name. An ``IndexState`` says which indexes are
@@ -31,8 +32,10 @@ from django_keyspace.kv.errors import CheckViolation, ConstraintViolation, Model
 from django_keyspace.kv.key_layout import Index
 from django_keyspace.kv.records import Data
 from django_keyspace.kv.schema.index_status import IndexState
+from django_keyspace.kv.writes import commit_size
 from django_keyspace.kv.writes.conflicts import duplicate_error
 from django_keyspace.kv.writes.invalidation import Change, invalidation_of, is_watched, with_invalidation
+from django_keyspace.kv.writes.turns import FEW_OBJECTS, TURN_S_MAX, Turns, turns_to_respect, turns_to_take
 from django_keyspace.operations import Call, Expire, Value
 from django_keyspace.operations.partial_writes import PartialWrite
 from django_keyspace.operations.steps import Steps
@@ -41,10 +44,6 @@ from django_keyspace.store.records.record import payload_of, unchanged
 
 DELETE: Final[Data] = {}
 """The result of an edit that deletes the object."""
-BLOCK_OBJECTS: Final = 2_000
-BLOCK_OBJECTS_MAX: Final = 10_000
-_BLOCK_BYTES: Final = 4 * 1024 * 1024
-BLOCK_KEYS: Final = 45_000
 
 Edit = Callable[[bytes, bytes | None, Data | None], Data | None]
 """From an object's key, record and data (None if it does not exist) to its new data, :data:`DELETE`, or None to skip it."""
@@ -110,6 +109,7 @@ class Writer:
         on_stored: is called with each write and its new record, which is None if it has expired already.
         tolerates_duplicates: leave a unique entry to the object that has it, and skip the checks. Objects may be older than
             a constraint.
+        turns: those that the caller has taken for this write.
     """
 
     access: Access
@@ -117,15 +117,19 @@ class Writer:
     timeout_of: Callable[[bytes], object] | None = None
     on_stored: Callable[[Write, bytes | None], None] | None = None
     tolerates_duplicates: bool = False
+    turns: Turns | None = None
     storage: Storage = field(init=False)
 
     def __post_init__(self) -> None:
         self.storage = self.access.storage
 
-    def run(self, records: Iterable[tuple[bytes, bytes | None]], size: int = BLOCK_OBJECTS) -> Steps[int]:
+    def run(self, records: Iterable[tuple[bytes, bytes | None]], part_size: int | None = None) -> Steps[int]:
         """Edit objects, given by key and the record that they are believed to have. Returns how many were written.
 
-        A block has at most ``size`` objects. All objects are checked before the first block is written.
+        Arguments:
+            part_size: commit at most so many objects at a time. All are checked before the first part is written.
+        Raises:
+            InvalidArgument: there is no ``part_size``, and the objects are too large for one commit.
         """
         is_maintenance = self.timeout_of is None
         if not is_maintenance:
@@ -134,15 +138,32 @@ class Writer:
             return (yield from self._run_in(self.access.transaction, [key for key, _ in records]))
         state = yield from self.storage.schema.for_writing()
         writes = yield from self._plan_writes(state, list(records))
-        blocks = list(_split_into_blocks(writes, size))
-        if len(blocks) > 1 and any(write.payload for write in writes):
-            # A taken key or unique value must be found before the first block is written.
+        if part_size is not None:
+            return (yield from self._run_in_parts(state, writes, part_size))
+        if not writes:
+            return 0
+        # Nothing needs to be read first: the conditions of a block check the assumed owners.
+        self._assign_owners(state, writes, {})
+        turns = self.turns or Turns(self.storage.database)
+        steps = self._write_block(state, writes, turns)
+        if len(writes) == 1:  # a single object may have any size, and takes no turn
+            return (yield from steps)
+        # The caller has chosen the size of a deletion, which is never refused.
+        if any(write.payload for write in writes):
+            key_count = sum(1 + len(write.old_entries | write.new_entries) for write in writes)
+            size_bytes = sum(len(write.payload or b"") for write in writes)
+            commit_size.refuse_oversized(self.storage.meta.label, len(writes), key_count, size_bytes)
+        return (yield from turns.released_after(steps))
+
+    def _run_in_parts(self, state: IndexState, writes: list[Write], size: int) -> Steps[int]:
+        parts = list(_split_into_parts(writes, size))
+        if len(parts) > 1:
+            # A taken key or unique value must be found before the first part is written.
             writes = yield from self._refresh_writes(state, writes, only_new=True)
-            blocks = list(_split_into_blocks(writes, size))
+            parts = list(_split_into_parts(writes, size))
         else:
-            # Nothing needs to be read first: the conditions of a block check the assumed owners.
             self._assign_owners(state, writes, {})
-        return (yield from self._write_blocks(state, blocks))
+        return (yield from self._write_parts(state, parts))
 
     def _plan_writes(self, state: IndexState, records: list[tuple[bytes, bytes | None]]) -> Steps[list[Write]]:
         """Plan the writes by the believed records. A refusal counts only if the current records cause it too."""
@@ -178,12 +199,10 @@ class Writer:
         self._call_on_stored(writes, samples)
         return len(writes)
 
-    def _write_blocks(self, state: IndexState, blocks: list[list[Write]]) -> Steps[int]:
-        if len(blocks) == 1:  # Fast path: a single save needs no count.
-            return (yield from self._write_block(state, blocks[0]))
+    def _write_parts(self, state: IndexState, parts: list[list[Write]]) -> Steps[int]:
         with partial_write(self.storage) as progress:
-            for block in blocks:
-                progress.done += yield from self._write_block(state, block)
+            for part in parts:
+                progress.done += yield from self._write_block(state, part, Turns(self.storage.database), may_split=True)
         return progress.done
 
     def _plan_write(self, state: IndexState, key: bytes, old: bytes | None) -> Write | None:
@@ -214,9 +233,9 @@ class Writer:
                     for index in indexes
                     if index.values_of(new_data) != index.values_of(stored_data) or index.name not in state.ready
                 ]
-            old_entries = _stored_entries(indexes, stored_data, key)
+            old_entries = stored_entries(indexes, stored_data, key)
             if current_data is not stored_data:  # an object of an earlier definition may have entries for either form
-                old_entries |= _stored_entries(indexes, current_data, key)
+                old_entries |= stored_entries(indexes, current_data, key)
         if new_data is DELETE:
             return Write(key, old, None, None, old_entries, {}, {})
         new_entries = {entry: index for index in indexes if (entry := index.entry(new_data, key))}
@@ -325,47 +344,60 @@ class Writer:
             has_dropped = True
         return has_dropped
 
-    def _write_block(self, state: IndexState, writes: list[Write]) -> Steps[int]:
+    def _write_block(self, state: IndexState, writes: list[Write], turns: Turns, may_split: bool = False) -> Steps[int]:
         """Write one block, and retry until its conditions hold. Returns the number of objects that were written.
 
-        After a failed attempt, the records are read again. Unless the schema was the cause or all objects are new, a
-        block of several objects is then split in halves. A single object that keeps losing to other writers pauses
-        before its next attempt.
+        Arguments:
+            may_split: go on in halves if another writer has changed one of the objects.
         """
-        schema = self.storage.schema
+        storage = self.storage
+        is_maintenance = self.timeout_of is None
         losses = 0
         attempt_began_s = 0.0
-        for _ in self.storage.attempts():
+        for _ in storage.attempts():
             call = self._atomic_call(state, writes)
-            if self.timeout_of is not None and is_watched(
-                self.storage
-            ):  # maintenance changes nothing that the site reads
-                call = with_invalidation(self.storage, call, _changes_of(writes))
-            done, result = yield call
-            if done:
-                if self.timeout_of is not None:  # the site's own code has made this write, and not maintenance
+            _, conditions, calls = call
+            first_turn_position = len(conditions)
+            if not is_maintenance:  # which may be part of a read, and a read does not wait
+                record_keys = [storage.meta.record_prefix + write.key for write in writes]
+                conditions += turns.conditions(turns_to_respect(record_keys))
+                if turns.held:
+                    calls[:0] = turns.release_calls()
+                if is_watched(storage):
+                    call = with_invalidation(storage, call, _changes_of(writes))
+            is_applied, result = yield call
+            if is_applied:
+                turns.note_released()
+                if not is_maintenance:
                     note_write(self.access)
                 # With on_stored, the block's last call has read back the new revision and deadlines.
                 with_short_interval(self._call_on_stored, writes, result[-1])
                 break
             # The result is now the position of the condition that failed. Those of the schema come first.
             has_schema_changed = result < len(state.conditions)
+            has_lost = not has_schema_changed and result < first_turn_position
+            # New objects cannot be starved: a rival that is faster makes them duplicates.
+            has_lost_batch = has_lost and len(writes) > 1 and any(write.old for write in writes)
             if has_schema_changed:
-                schema.forget()
-                state = yield from schema.for_writing()
+                storage.schema.forget()
+                state = yield from storage.schema.for_writing()
+            elif not has_lost:
+                _, (_, turn_key) = conditions[result]
+                yield from turns.wait_for(turn_key)
             elif len(writes) == 1:
                 losses += 1
                 if pause_s := pause_after_loss_s(losses, attempt_s=steady_s() - attempt_began_s):
                     yield Sleep(pause_s)
+            elif has_lost_batch and not may_split:
+                attempt_s = 0.0 if len(writes) <= FEW_OBJECTS else TURN_S_MAX
+                yield from turns.take(turns_to_take(record_keys), attempt_s)
             attempt_began_s = steady_s()
             writes = yield from self._refresh_writes(state, writes, replan=has_schema_changed)
             if not writes:
                 break
-            if has_schema_changed or len(writes) == 1:
-                continue
-            if any(write.old for write in writes):  # a busy object must not hold up the others
+            if has_lost_batch and may_split and len(writes) > 1:  # a busy object must not hold up the others
                 half = len(writes) // 2
-                return (yield from self._write_blocks(state, [writes[:half], writes[half:]]))
+                return (yield from self._write_parts(state, [writes[:half], writes[half:]]))
         return len(writes)
 
     def _atomic_call(self, state: IndexState, writes: list[Write]) -> Call:
@@ -441,7 +473,8 @@ def _changes_of(writes: list[Write]) -> list[Change]:
     return [(write.old, write.payload) for write in writes]
 
 
-def _stored_entries(indexes: Iterable[Index], data: Data, key: bytes) -> dict[bytes, Index]:
+def stored_entries(indexes: Iterable[Index], data: Data, key: bytes) -> dict[bytes, Index]:
+    """Return the entries that an object with this stored data has in some indexes."""
     entries = {}
     for index in indexes:
         try:
@@ -452,13 +485,13 @@ def _stored_entries(indexes: Iterable[Index], data: Data, key: bytes) -> dict[by
     return entries
 
 
-def _split_into_blocks(writes: list[Write], size: int) -> Iterator[list[Write]]:
-    """Split writes into blocks of at most ``size`` objects. A block also ends once it has many bytes or keys."""
+def _split_into_parts(writes: list[Write], size: int) -> Iterator[list[Write]]:
+    """Split writes into parts of at most ``size`` objects. A part also ends once it has many bytes or keys."""
     start = total_bytes = key_count = 0
     for end, write in enumerate(writes, 1):
         total_bytes += len(write.payload or b"")
         key_count += 1 + len(write.old_entries) + len(write.new_entries)
-        is_large = total_bytes >= _BLOCK_BYTES or key_count >= BLOCK_KEYS
+        is_large = total_bytes >= commit_size.PART_BYTES or key_count >= commit_size.KEYS_MAX
         if is_large or end - start >= size or end == len(writes):
             yield writes[start:end]
             start = end

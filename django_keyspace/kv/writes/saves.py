@@ -22,9 +22,10 @@ from django_keyspace.kv.records import Data
 from django_keyspace.kv.writes.changes import checked_changes
 from django_keyspace.kv.writes.conflicts import conflict_error, duplicate_error
 from django_keyspace.kv.writes.ids import give_ids
-from django_keyspace.kv.writes.indexed_writes import BLOCK_OBJECTS, DELETE, Write, Writer
+from django_keyspace.kv.writes.indexed_writes import DELETE, Write, Writer
 from django_keyspace.kv.writes.object_updates import assign_stored_values, note_change, note_deletion, note_record
 from django_keyspace.kv.writes.partial_saves import PARTIAL_SAVE, classify_fields, parts_of_written
+from django_keyspace.kv.writes.turns import Turns
 from django_keyspace.operations.steps import Steps
 
 if TYPE_CHECKING:
@@ -104,12 +105,16 @@ def _create(access: Access, obj: Model, timeout: object, raw: bool) -> Steps[Non
 
 
 def insert(
-    access: Access, objs: Iterable[tuple[Model, Data]], timeout: object, size: int = BLOCK_OBJECTS
+    access: Access,
+    objs: Iterable[tuple[Model, Data]],
+    timeout: object,
+    part_size: int | None = None,
+    turns: Turns | None = None,
 ) -> Steps[None]:
     """Store new objects, each with its data. Raises DuplicateValue if a key or a unique value is taken.
 
     The data must have its automatic id already, from :meth:`give_ids`. The object gets that id once it is stored.
-    ``size`` is the largest number of objects in one atomic block.
+    See :class:`Writer` for ``part_size`` and ``turns``.
     """
     storage = access.storage
     new_by_key: dict[bytes, tuple[Model, Data]] = {}
@@ -131,9 +136,10 @@ def insert(
         if (auto_field := storage.meta.auto_field) is not None:
             setattr(obj, auto_field.attname, data[auto_field.name])
 
+    writer = Writer(access, edit, lambda key: timeout, on_stored, turns=turns)
     try:
         # Each key is paired with the record None, which makes the write conditional on its absence.
-        yield from Writer(access, edit, lambda key: timeout, on_stored).run(dict.fromkeys(new_by_key).items(), size)
+        yield from writer.run(dict.fromkeys(new_by_key).items(), part_size)
     except (UnknownOutcome, asyncio.CancelledError):
         # The objects may have been stored. They get their automatic ids, so that a retry cannot store them twice.
         for obj, data in new_by_key.values():
@@ -279,11 +285,6 @@ def _delete(access: Access, obj: Model) -> Steps[bool]:
     return existed
 
 
-def has_delete_receivers(model: type[Model]) -> bool:
-    """Return True if a deletion has to send signals."""
-    return signals.pre_delete.has_listeners(model) or signals.post_delete.has_listeners(model)
-
-
 def _write_and_send_signal(
     access: Access, write: Steps[bool], signal: signals.ModelSignal, arguments: dict[str, Any]
 ) -> Steps[bool]:
@@ -291,7 +292,7 @@ def _write_and_send_signal(
     storage = access.storage
     if not signal.has_listeners(storage.model):
         return (yield from write)
-    return (yield from access.write_and_announce(AnnouncedWrite(storage, write, signal, arguments)))
+    return (yield from access.write_and_announce(AnnouncedWrite(storage, write, signal, [arguments])))
 
 
 def _write_one(key: bytes, writer: Writer) -> Steps[bool]:

@@ -189,7 +189,7 @@ def test_a_block_is_refused_beyond_its_limits_and_stays_usable(monkeypatch: pyte
 
 @pytest.mark.exhaustive
 def test_the_largest_block_commits() -> None:
-    tickets.bulk_create(Ticket(pk, "many") for pk in range(10, 12_000))
+    tickets.in_batches().bulk_create(Ticket(pk, "many") for pk in range(10, 12_000))
     with kv.atomic():
         assert tickets.filter(buyer="many").count() == 11_990
         tickets.bulk_create(Ticket(pk, code=pk) for pk in range(20_000, 35_000))
@@ -267,17 +267,23 @@ def test_a_value_that_a_rival_takes_after_the_search_for_it_is_a_conflict() -> N
     assert isinstance(raised.value.__context__, kv.DuplicateValue)
 
 
-def test_retries_end(monkeypatch: pytest.MonkeyPatch) -> None:
-    times_s = iter(range(0, 10**9, 1000))
-    monkeypatch.setattr("django_keyspace.kv.attempts.steady_s", lambda: next(times_s))
-    monkeypatch.setattr("django_keyspace.kv.attempts._ATTEMPTS_MIN", 2)
+@pytest.mark.parametrize(
+    ("attempt_s", "attempts"), [pytest.param(0.1, 100, marks=pytest.mark.slow), (1, 20), (1000, 3)]
+)
+def test_retries_end_after_many_attempts_or_a_long_time(
+    monkeypatch: pytest.MonkeyPatch, attempt_s: float, attempts: int
+) -> None:
+    runs: list[None] = []
+    monkeypatch.setattr("django_keyspace.kv.attempts.steady_s", lambda: len(runs) * attempt_s)
+    monkeypatch.setattr("django_keyspace.kv.attempts._PAUSE_S_MAX", 0)
 
     @kv.atomic(retry=True)
     def always_loses() -> None:
         change(2, price=1)()
         outside(change(2, price=F("price") + 1))
+        runs.append(None)
 
-    with pytest.raises(kv.Conflict, match="each of 2 attempts"):
+    with pytest.raises(kv.Conflict, match=f"each of {attempts} attempts"):
         always_loses()
 
 

@@ -82,7 +82,7 @@ def test_an_object_that_never_arrived_is_stored_under_its_id(ask: Ask) -> None:
 def test_a_bulk_create_can_be_completed(ask: Ask, arrives: bool, ignore_conflicts: bool) -> None:
     parcels = [Parcel(label=label) for label in "abcde"]
     with failing_write(arrives=arrives, skipped=1):
-        ask(Parcel.objects, "bulk_create", parcels, batch_size=2, ignore_conflicts=ignore_conflicts)
+        ask(Parcel.objects.in_batches(), "bulk_create", parcels, batch_size=2, ignore_conflicts=ignore_conflicts)
     assert [parcel._state.adding for parcel in parcels] == [False, False, True, True, True]
     ask(Parcel.objects, "bulk_create", parcels, ignore_conflicts=True)
     assert list(Parcel.objects.values_list("pk", "label")) == [(parcel.pk, parcel.label) for parcel in parcels]

@@ -10,7 +10,7 @@ from django.db.models.query_utils import DeferredAttribute
 
 from django_keyspace import kv
 from django_keyspace.exceptions import NoSpace
-from django_keyspace.kv.writes import bulk_writes
+from django_keyspace.kv.writes import commit_size
 from django_keyspace.operations.range_scans import SLICE_KEYS, delete_range
 
 FULL = "The store is full. Nothing was written. Raise max_bytes."
@@ -52,7 +52,7 @@ class Offer(kv.Model):
 
 @pytest.mark.parametrize("blocks", [0, 2])
 @pytest.mark.parametrize("call", ["bulk_create", "bulk_update", "delete"])
-def test_an_error_between_blocks_counts_the_objects(call: str, blocks: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_error_between_parts_counts_the_objects(call: str, blocks: int, monkeypatch: pytest.MonkeyPatch) -> None:
     Offer.objects.create().delete()  # the first write also stores the schema
     offers = [Offer() for _ in range(7)]
     if call != "bulk_create":
@@ -66,10 +66,10 @@ def test_an_error_between_blocks_counts_the_objects(call: str, blocks: int, monk
         return send(name, *arguments)
 
     monkeypatch.setattr(storage, "_send_operation", fill_up)
-    monkeypatch.setattr(bulk_writes, "BLOCK_OBJECTS", 2)
+    monkeypatch.setattr(commit_size, "PART_OBJECTS", 2)
     arguments = {"bulk_create": [offers, 2], "bulk_update": [offers, ["slug"], 2], "delete": []}[call]
     with pytest.raises(NoSpace) as caught:
-        getattr(Offer.objects.all(), call)(*arguments)
+        getattr(Offer.objects.in_batches(), call)(*arguments)
     partly = "The store is full. Raise max_bytes. Objects of parts.Offer written or deleted before this error: 4."
     assert str(caught.value) == (partly if blocks else FULL)
     if call == "bulk_create":

@@ -436,7 +436,7 @@ def test_copies_and_pickles(alias: Place) -> None:
 def test_bulk_inserts_check_all_blocks_first(alias: Place, ask: Ask) -> None:
     account("b").save()
     with pytest.raises(kv.DuplicateValue, match=r"owner='b'"):
-        ask(Account.objects, "bulk_create", [account(owner) for owner in "cba"], batch_size=1)
+        ask(Account.objects.in_batches(), "bulk_create", [account(owner) for owner in "cba"], batch_size=1)
     assert [each.owner for each in Account.objects.all()] == ["b"]
     with pytest.raises(kv.DuplicateValue, match=r"owner='d'"):
         ask(Account.objects, "bulk_create", [account(owner) for owner in "dd"])
