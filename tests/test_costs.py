@@ -92,6 +92,12 @@ COSTS = {
         Row("cache.add('item:0', 1)", 1, 0, 200),
         Row("cache.incr(key, default=0)", 1, 1, 200),
         Row("cache.touch(key)", 2, 1, 300, STORED),
+        Row("durable.incr(key, default=0)", 1, 1, 300),
+        Row("run(durable.aincr(key))", 1, 1, 300, "durable.set(key, 1)"),
+        Row("durable.append(key, '!')", 1, 1, 300, "durable.set(key, large)"),
+        Row("durable.touch(key)", 2, 1, 400, "durable.set(key, 1)"),
+        Row("durable.hset(key, 'b', 2)", 1, 1, 300, "durable.hset(key, 'a', 1)"),
+        Row("with durable.atomic() as block: block.rpush(key, 1)", 1, 1, 300),
         Row("cache.ttl(key)", 2, 0, 300, STORED),
         Row("cache.delete(key)", 1, 1, 200, STORED),
         Row("cache.delete_many([key, 'missing'])", 1, 1, 200, STORED),
@@ -272,6 +278,7 @@ def values(proxy: MeteringProxy, size: int, run: Callable[..., Any]) -> Names:
 
     return {
         "cache": cache,
+        "durable": caches["jobs"],
         "keys": keys[:20],
         "compute": lambda: 1,
         "large": LARGE,

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from django_keyspace.backend import KeyspaceCache
+from django_keyspace.protocol.link import Link
 from tests.contract.engines import Place
 
 LARGE_TEXT = "".join(map(str, range(10_000)))
@@ -54,6 +55,23 @@ def test_a_changed_record_survives_clear(make_face: Any, name: str) -> None:
     cache.clear()
     assert read(cache) == expected
     assert not cache.has_key("untouched")
+
+
+@pytest.mark.parametrize("name", CHANGES)
+@pytest.mark.parametrize("has_extra", [True, False])
+def test_so_does_one_that_a_connected_alias_changes_with_or_without_the_nodes_guard(
+    place: Place, monkeypatch: pytest.MonkeyPatch, name: str, has_extra: bool
+) -> None:
+    store, change, read, expected = CHANGES[name]
+    cache = place.cache()
+    records = place.cache(evictable=False)
+    records.set("connected", 1)
+    store(cache)
+    if not has_extra:  # as in a retry, or after a failover to a node of an earlier release
+        monkeypatch.setattr(Link, "knows", lambda link, extra_name: False)
+    change(records)
+    cache.clear()
+    assert read(cache) == expected
 
 
 @pytest.mark.parametrize("kind", ["batch", "atomic"])

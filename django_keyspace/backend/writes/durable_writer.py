@@ -3,6 +3,8 @@
 Writes such as ``incr``, ``touch`` and those of collections keep a record's flags. A record that a cache has left would therefore
 stay evictable. The store cannot change that rule, since the members of a cluster must apply a write alike, whatever their
 release. So the alias reads the records first, and rewrites the evictable ones with a ``cas`` that every release knows.
+
+On nodes, that read would cost a round trip. So the write goes first, and the node refuses it if a record needs a rewrite.
 """
 
 from __future__ import annotations
@@ -10,10 +12,11 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator
 from contextvars import ContextVar
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from django_keyspace.backend.values.codec import signing_key_index
 from django_keyspace.client.embedded import Engine
+from django_keyspace.exceptions import ConditionFailed, KeyspaceError, UnknownOutcome
 from django_keyspace.operations import BLOCKS, KEEP, Call, collections, created_keys, named_keys, safe_read
 from django_keyspace.operations.steps import Steppable, Steps
 from django_keyspace.store.records.record import (
@@ -22,11 +25,16 @@ from django_keyspace.store.records.record import (
     TYPE_AT,
     Flag,
     inflate,
+    is_auto_compressed_text,
     is_signed,
     payload_of,
     unchanged,
 )
 from django_keyspace.store.records.tag_records import RESERVED_PREFIX, UNCOUNTED_KEY, is_tagged
+
+if TYPE_CHECKING:
+    from django_keyspace.client.remote import RemoteEngine
+    from django_keyspace.protocol.link import NameWithExtra
 
 _KEEP_FLAGS: Final = frozenset(
     {"incr", "incr_float", "append", "touch", "rename", "set_expiry", "remove_expiry", "collection_write"}
@@ -38,6 +46,8 @@ _INFLATED_BYTES_MAX: Final = 2**30
 """Bounds the memory. The store checks its own limit for values."""
 _ATTEMPTS: Final = 5
 """How often a record is rewritten while others keep changing it."""
+_GUARDED_KEYS_MAX: Final = 1000
+"""A node looks the keys up on its event loop."""
 
 _are_known_durable: Final = ContextVar("django_keyspace_records_are_durable", default=False)
 
@@ -87,7 +97,7 @@ def _rewrite_before_change(database: int, key: bytes, record: bytes) -> Call | N
     if flags & Flag.EVICTABLE and not should_become_durable(key, record):
         return None
     # An append decompresses a value, but leaves the flag AUTOMATIC, which would then read as the mark REDIS_KEY.
-    if flags & _AUTO_COMPRESSED == _AUTO_COMPRESSED and not is_signed(record):
+    if is_auto_compressed_text(record):
         plain_flags = flags & ~(_AUTO_COMPRESSED | int(Flag.EVICTABLE | Flag.OVERLAID))
         payload = inflate(payload_of(record), _INFLATED_BYTES_MAX)
         return ("cas", database, unchanged(key, record), (record[TYPE_AT], plain_flags, payload), KEEP)
@@ -99,9 +109,11 @@ class DurableWriterEngine(Steppable):
 
     Arguments:
         database: that of the alias. The counter of fencing tokens, for example, is in another one.
+        remote: the lowest engine, unless the alias has a folder.
     """
 
-    def __init__(self, engine: Engine, database: int) -> None:
+    def __init__(self, engine: Engine, database: int, remote: RemoteEngine | None) -> None:
+        self._remote = remote
         self._engine = engine
         self._database = database
         self.reads_inline = engine.reads_inline
@@ -135,18 +147,64 @@ class DurableWriterEngine(Steppable):
         if _are_known_durable.get():
             return (yield call)
         keys = list(dict.fromkeys(self._keys_that_keep_flags(call)))
-        for _ in range(_ATTEMPTS if keys else 0):
+        if not keys:
+            return (yield call)
+        guarded_name = self._name_with_guard(call[0], keys)
+        if guarded_name is None:
+            return (yield from self._rewrite_first(call, keys))
+        try:
+            result = yield (guarded_name, *call[1:])
+        except ConditionFailed:
+            if not guarded_name.reply:
+                raise
+            return (yield from self._rewrite_first(call, keys))
+        if not guarded_name.has_succeeded:
+            yield from self._rewrite_afterwards(call)
+        return result
+
+    def _name_with_guard(self, name: str, keys: list[bytes]) -> NameWithExtra | None:
+        """Return a write's name with the extra that has the node check its keys, or None if the node cannot do that."""
+        if self._remote is None or len(keys) > _GUARDED_KEYS_MAX:
+            return None
+        # A site with a folder does not pay for these imports.
+        from django_keyspace.protocol.frames import DURABLE_EXTRA
+        from django_keyspace.protocol.link import NameWithExtra
+
+        if not self._remote.knows(DURABLE_EXTRA):
+            return None
+        guarded_name = NameWithExtra(name)
+        guarded_name.call = (DURABLE_EXTRA, self._database, keys)
+        return guarded_name
+
+    def _rewrite_afterwards(self, call: Call) -> Steps[None]:
+        """Make the records of a write non-evictable after an attempt without the guard, such as a retry, has applied it."""
+        keys = list(dict.fromkeys(self._keys_that_keep_flags(call, is_applied=True)))
+        try:
+            yield from self._rewrite(keys)
+        except KeyspaceError as error:
+            raise UnknownOutcome(
+                "The write was applied, but its record may still be evictable. Check its effect before you repeat it. "
+                f"{error}"
+            ) from error
+
+    def _rewrite_first(self, call: Call, keys: list[bytes]) -> Steps[Any]:
+        """Read and rewrite the records of a write, run it, and return its result."""
+        if call[0] != "atomic":
+            yield from self._rewrite(keys)
+            return (yield call)
+        # The block's conditions may name the records' revisions, so the rewrites have to follow them.
+        _, conditions, calls = call
+        rewrites = yield from self._rewrites_for(keys)
+        is_applied, results = yield ("atomic", conditions, [*rewrites, *calls])
+        return is_applied, results[len(rewrites) :] if is_applied else results
+
+    def _rewrite(self, keys: list[bytes]) -> Steps[None]:
+        for _ in range(_ATTEMPTS):
             rewrites = yield from self._rewrites_for(keys)
             if not rewrites:
-                break
-            if call[0] == "atomic":
-                # The block's conditions may name the records' revisions, so the rewrites have to follow them.
-                _, conditions, calls = call
-                is_applied, results = yield ("atomic", conditions, [*rewrites, *calls])
-                return is_applied, results[len(rewrites) :] if is_applied else results
+                return
             # The next round finds those that another writer has changed meanwhile.
             yield ("batch", rewrites)
-        return (yield call)
 
     def _rewrites_for(self, keys: list[bytes]) -> Steps[list[Call]]:
         """Read some keys, and return the writes that make their records non-evictable."""
@@ -158,16 +216,17 @@ class DurableWriterEngine(Steppable):
         ]
         return [rewrite for rewrite in rewrites if rewrite is not None]
 
-    def _keys_that_keep_flags(self, call: Call) -> Iterator[bytes]:
-        """Yield the keys whose records a write may change without replacing their flags."""
+    def _keys_that_keep_flags(self, call: Call, *, is_applied: bool = False) -> Iterator[bytes]:
+        """Yield the keys of the records that a write may change without replacing their flags, before or after that write."""
         name = call[0]
         if name in BLOCKS:
             for inner_call in call[-1]:
-                yield from self._keys_that_keep_flags(inner_call)
+                yield from self._keys_that_keep_flags(inner_call, is_applied=is_applied)
         elif name not in _KEEP_FLAGS or call[1] != self._database:
             return
         elif name == "rename":
-            yield call[2]  # the record under the new key is replaced
+            _, _, old_key, new_key = call
+            yield new_key if is_applied else old_key  # the record under the new key is replaced
         elif name == "collection_write" and call[2] in collections.COMBINING:
             yield from created_keys(call)  # the other keys are only read
         else:

@@ -168,6 +168,12 @@ def is_signed(record: bytes) -> bool:
     return bool(record[FLAGS_AT] & _SIGNED) or record[TYPE_AT] == _LARGE_PICKLE
 
 
+def is_auto_compressed_text(record: bytes) -> bool:
+    """Return whether the compressor ``auto`` has compressed a record that an append could change."""
+    compressed_automatically = Flag.COMPRESSED | Flag.AUTOMATIC
+    return record[FLAGS_AT] & compressed_automatically == compressed_automatically and not is_signed(record)
+
+
 def same_signature(first: bytes, second: bytes) -> bool:
     """Return whether two records, or their fingerprints, are signed and have the same type, flags, checksum and signature."""
     have_full_fingerprints = len(first) >= FINGERPRINT_BYTES <= len(second)
