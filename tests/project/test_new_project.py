@@ -198,7 +198,8 @@ def test_a_node_with_a_secret_tls_and_a_replica_is_left_alone(tmp_path: Path, se
             (tmp_path / "secret").write_text(SECRET)
             site.environment["KEYSPACE_SECRET_FILE"] = str(tmp_path / "secret")
         site.configure(
-            f"for entry in CACHES.values():\n    entry['LOCATION'] = {node.location!r}\n"
+            "for database, entry in enumerate(CACHES.values()):\n"
+            f"    entry['LOCATION'] = f'{node.location.removesuffix('/0')}/{{database}}'\n"
             f"    entry.setdefault('OPTIONS', {{}}).update({options!r})"
         )
         site.seed()
