@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from django_keyspace.exceptions import StorageError, UnknownOutcome
 from django_keyspace.node.log.write_queue import Done
+from django_keyspace.node.server.id_ranges import IdRanges, Propose
 from django_keyspace.node.server.output_memory import OUTPUT_BYTES_HIGH
 from django_keyspace.node.server.retried_writes import RetriedWrites
 from django_keyspace.operations import BY_KEY, OPERATIONS, WRITES, Call, changes_data, expands, is_retry
@@ -42,12 +43,18 @@ class WriteAdmission:
 
     Attributes:
         propose_cheap: proposes a write that needs no estimate: see :meth:`RetriedWrites.propose`.
+        propose_incr: the same for an ``incr``, which may draw an automatic id: see :class:`IdRanges`.
     """
 
     def __init__(self, service: Service) -> None:
         self._service = service
         self._writes = RetriedWrites(service.log, service.store.read_transaction)
         self.propose_cheap = self._writes.propose
+        self.propose_incr: Propose = self.propose_cheap
+        reads = service.log.reads
+        # A single node draws ids without a sync. With a log in etcd, a read costs about as much as a write.
+        if reads is not None and reads.gives_claims:
+            self.propose_incr = IdRanges(service.log, reads, service.store.read, self.propose_cheap).propose
         self._estimates_by_record: dict[Address, Estimate] = {}
         self._estimates_by_write_id: dict[
             tuple[bytes, int], Estimate

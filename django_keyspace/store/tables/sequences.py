@@ -15,14 +15,21 @@ if TYPE_CHECKING:
     from django_keyspace.store.tables.write_transaction import WriteContext
 
 BLOCK_IDS: Final = 1000
+RANGE_IDS: Final = 32
+"""How many ids a cluster's leader may have reserved but not handed out: see ``node/server/id_ranges.py``."""
 _PREFIX: Final = b"s"
 """How the key of a sequence begins in a database of models: see ``kv/key_layout.py``."""
 _INTEGER: Final = int(ValueType.INTEGER)
 
 
+def is_sequence(key: bytes) -> bool:
+    """Return whether a key in a database of models is that of a sequence."""
+    return key.startswith(_PREFIX)
+
+
 def enters_block(key: bytes, value_type: int, payload: bytes, stored: bytes | None) -> bool:
     """Return whether a write to a database of models creates a sequence or moves it into another block."""
-    if value_type != _INTEGER or not key.startswith(_PREFIX):
+    if value_type != _INTEGER or not is_sequence(key):
         return False
     return stored is None or _block(payload) != _block(stored[HEADER_BYTES:])
 
@@ -40,7 +47,7 @@ def skip_blocks(context: WriteContext, more: int = 0) -> None:
         # Collect them first, so that the writes below do not happen under the cursor.
         sequences = []
         for key, stored in cursor:
-            if not key.startswith(_PREFIX):
+            if not is_sequence(key):
                 break
             sequences.append((key, stored))
         for key, stored in sequences:
