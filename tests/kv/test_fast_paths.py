@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from decimal import Decimal
 from functools import partial
 from typing import Any
@@ -101,6 +102,26 @@ def test_a_get_by_key_finds_what_a_query_finds(
     model(key=stored, x="secret").save()
     for key in wanted:
         assert outcome(ask, model.objects, "get", pk=key) == outcome(ask, model.objects.all(), "get", pk=key), key
+        with kv.atomic():
+            by_query = outcome(ask, model.objects.order_by(), "get", pk=key)
+        with kv.atomic():
+            assert outcome(ask, model.objects.select_for_update(), "get", pk=key) == by_query, key
+
+
+@pytest.mark.parametrize("is_by_query", [False, True])
+def test_a_get_by_key_in_a_block_sees_its_writes_and_is_guarded(is_by_query: bool) -> None:
+    model = define(key=f.IntegerField(primary_key=True), x=f.TextField())
+    model.objects.bulk_create(model(key=key, x="old") for key in (1, 2, 3))
+    objects = model.objects.order_by() if is_by_query else model.objects.all()
+    with pytest.raises(kv.Conflict), kv.atomic():
+        model.objects.filter(pk=1).update(x="new")
+        model.objects.filter(pk=2).delete()
+        assert (objects.get(pk=1).x, objects.get(pk=3).x) == ("new", "old")
+        with pytest.raises(model.DoesNotExist):
+            objects.get(pk=2)
+        with ThreadPoolExecutor(1) as rival:
+            rival.submit(model.objects.filter(pk=3).update, x="rival").result()
+        assert objects.get(pk=3).x == "old"
 
 
 # ------------------------------------------------------------------------------------------------- pages of records

@@ -11,7 +11,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from django_keyspace._utils.interrupts import reraise_interrupt
-from django_keyspace.exceptions import NotSupported
 from django_keyspace.kv.records import ModelState
 
 if TYPE_CHECKING:
@@ -39,13 +38,9 @@ class ObjectStates:
         self._states[id(obj._state)] = obj._state
         self._ids_from_inside.add(id(obj._state))
 
-    def refuse_if_read_before(self, obj: Model) -> None:
-        """Raise NotSupported if a retry would apply the function's changes to this stored object a second time."""
-        if self._is_repeated and id(obj._state) not in self._ids_from_inside:
-            raise NotSupported(
-                f"{obj!r} was read before the function with kv.atomic(retry=True), so a retry would change it twice. "
-                "Read it inside the function, or call refresh_from_db() there first."
-            )
+    def outlives_retry(self, obj: Model) -> bool:
+        """Return whether a retry would get this object again, with the changes of the failed attempt."""
+        return self._is_repeated and id(obj._state) not in self._ids_from_inside
 
     def remember_state(self, obj: Model, markers: Iterable[str]) -> None:
         """Prepare for a write that changes ``obj._state``, and removes the attributes named by ``markers``."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from django_keyspace.exceptions import NotSupported
 from django_keyspace.kv.access.announced_writes import AnnouncedWrite
 from django_keyspace.kv.access.base import Access
 from django_keyspace.kv.access.storage import Storage
@@ -41,8 +42,11 @@ class TransactionAccess(Access):
         self.transaction.require_open()
 
     def refuse_repeated_change(self, obj: Model) -> None:
-        if self.storage.codec.key_as_read(obj) is not None:
-            self.transaction.objects.refuse_if_read_before(obj)
+        if self.transaction.objects.outlives_retry(obj) and self.storage.codec.key_as_read(obj) is not None:
+            raise NotSupported(
+                f"{obj!r} was read before the function with kv.atomic(retry=True), so a retry would change it twice. "
+                "Read it inside the function, or call refresh_from_db() there first."
+            )
 
     def record_to_edit(self, key: bytes) -> Steps[bytes | None]:
         """Return None, since a writer reads the records of a transaction itself."""

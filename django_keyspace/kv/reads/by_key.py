@@ -2,12 +2,37 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from decimal import Decimal
 from typing import Any
 
+from django_keyspace.exceptions import InvalidArgument, KeyTooLong
 from django_keyspace.kv.access.base import Access
+from django_keyspace.kv.access.storage import Storage
 from django_keyspace.kv.writes.computed_defaults import store_defaults
 from django_keyspace.operations import ops
 from django_keyspace.operations.steps import Steps
+
+
+def key_in(storage: Storage, keywords: Mapping[str, Any]) -> bytes | None:
+    """Return the encoded key that the keywords of ``get()`` ask for, or None if they need a query.
+
+    That works for ``pk=value``, or the same by the key field's name, on a key of one field.
+    """
+    meta = storage.meta
+    if len(keywords) != 1 or len(meta.key_names) != 1:
+        return None
+    ((name, value),) = keywords.items()
+    if name != "pk" and name != meta.key_names[0]:
+        return None
+    # has_key is false unless this process has seen that the objects are stored under the model's current key.
+    if not storage.schema.known.has_key or meta.key_plans[0].kind is Decimal:  # storing a decimal would round it
+        return None
+    try:
+        return meta.make_key(value)
+    # No object has such a key. The query decides which error to raise.
+    except (InvalidArgument, KeyTooLong):
+        return None
 
 
 def load(access: Access, key: bytes) -> Steps[Any]:
