@@ -1,0 +1,1 @@
+"""Checks that queries see one state, that bulk writes are whole, and that nothing escapes ``kv.atomic()``."""
