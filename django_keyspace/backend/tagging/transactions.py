@@ -183,6 +183,23 @@ def on_commit_first(connection: Any, hook: Callable[[], None], savepoints: froze
     connection.run_on_commit.insert(0, (set(savepoints), hook, True))
 
 
+def last_commit_hook(connection: Any) -> object:
+    """Return a mark for the end of a connection's commit hooks, for :func:`drop_commit_hooks`."""
+    hooks = connection.run_on_commit
+    return hooks[-1] if hooks else None
+
+
+def drop_commit_hooks(connection: Any, mark: object, should_drop: Callable[[object], bool]) -> None:
+    """Drop some of the commit hooks that were registered after a mark."""
+    hooks = connection.run_on_commit
+    for position in reversed(range(len(hooks))):
+        if hooks[position] is mark:
+            return
+        _, function, _ = hooks[position]
+        if should_drop(function):
+            del hooks[position]
+
+
 def open_transactions() -> list[Any]:
     """Return this thread's database connections that are in a transaction."""
     if "django.db" not in sys.modules or not settings.configured:

@@ -8,10 +8,9 @@ from __future__ import annotations
 
 import sys
 from functools import partial
-from typing import Any
 
 from django_keyspace.backend.celery_writes import alias_in_url
-from django_keyspace.backend.tagging.transactions import open_transactions
+from django_keyspace.backend.tagging.transactions import drop_commit_hooks, last_commit_hook, open_transactions
 from django_keyspace.kv.access.transaction import Transaction
 
 
@@ -20,20 +19,9 @@ def drop_postponed_jobs_on_rollback(transaction: Transaction) -> None:
     if "celery.contrib.django.task" not in sys.modules:
         return
     for connection in open_transactions():
-        hooks = connection.run_on_commit
-        last_hook = hooks[-1] if hooks else None
+        drop_jobs = partial(drop_commit_hooks, connection, last_commit_hook(connection), _sends_job_to_our_broker)
         with transaction.lock:
-            transaction.on_rollback(partial(_drop_jobs_after, connection, last_hook))
-
-
-def _drop_jobs_after(connection: Any, last_hook: object) -> None:
-    hooks = connection.run_on_commit
-    for position in reversed(range(len(hooks))):
-        if hooks[position] is last_hook:
-            return
-        _, function, _ = hooks[position]
-        if _sends_job_to_our_broker(function):
-            del hooks[position]
+            transaction.on_rollback(drop_jobs)
 
 
 def _sends_job_to_our_broker(function: object) -> bool:
