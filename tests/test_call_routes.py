@@ -8,15 +8,17 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import NamedTuple
 
 import pytest
 
+from django_keyspace import kv
 from django_keyspace._platform import IS_WINDOWS
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.testing import running_cluster
+from tests.kv.transactions.shop import Ticket
 from tests.support import call_tracer
 from tests.support.doc_pages import ROOT, codes, read, table_rows
 from tests.support.waiting import await_condition
@@ -88,6 +90,19 @@ def test_a_call_in_a_folder_passes_the_functions_in_order(name: str, store_folde
         if passed == expected:
             break
     assert passed == expected
+
+
+@pytest.mark.parametrize(("setup", "block"), [("in a folder", nullcontext), ("in a block", kv.atomic)])
+def test_a_save_passes_the_functions_in_order(setup, block, settings, store_folder: Path, tmp_path: Path) -> None:
+    settings.CACHES = {"default": {"BACKEND": "django_keyspace.backend.DurableCache", "LOCATION": str(store_folder)}}
+    steps = route("save()", setup)
+    ticket = Ticket.objects.create(pk=1)
+    ticket.buyer = "ada"
+    with tracing(tmp_path, steps), block():
+        ticket.save()
+    expected = [step.call for step in steps]
+    first_calls = dict.fromkeys(call_tracer.traced_calls(tmp_path, os.getpid()))
+    assert [call for call in first_calls if call in expected] == expected
 
 
 @pytest.mark.slow
