@@ -179,6 +179,8 @@ COSTS = {
         Row("list(Visit.objects.values('pages').annotate(Count('pk')))", 1, 0, 300),
         Row("Visit.objects.filter(pk=visit.pk).update(pages=1)", 2, 1, 900, OBJECT),
         Row("Visit.objects.create(user=key)", 2, 2, 1000),
+        Row("kv.atomic('jobs', retry=True)(Event.objects.create)()", 2, 2, 1000),
+        Row("with kv.atomic('jobs'): Visit.objects.select_for_update().get(pk=1)", 1, 0, 300),
         Row("visit.save()", 1, 1, 800, f"{OBJECT}; visit.pages = 1"),
         Row("visit.save(update_fields=['pages'])", 2, 1, 900, f"{OBJECT}; visit.pages = 1"),
         Row("visit.delete()", 2, 1, 800, OBJECT),
@@ -359,9 +361,14 @@ def objects(proxy: MeteringProxy, size: int) -> Iterator[Names]:
         class Meta:
             app_label, using = "costs", "jobs"
 
+    class Event(kv.Model):
+        class Meta:
+            app_label, using = "costs", "jobs"
+
     Visit.objects.bulk_create([Visit(user=str(number)) for number in range(size)])
-    yield {"Visit": Visit, "Count": models.Count}
+    yield {"Visit": Visit, "Count": models.Count, "Event": Event, "kv": kv}
     registry.forget(Visit)
+    registry.forget(Event)
 
 
 @pytest.fixture(scope="module")

@@ -55,6 +55,10 @@ class Access(ABC):
         """Run a write, and see to it that its signal follows the commit. Returns the write's result."""
 
     @abstractmethod
+    def expect_absent(self, key: bytes) -> None:
+        """Note that a key of the store is almost certainly free, such as that of a new automatic id."""
+
+    @abstractmethod
     def note_write(self) -> None:
         """Note that the site's code has written objects."""
 

@@ -51,6 +51,9 @@ class StoreAccess(Access):
         result: bool = yield CallMethod(announced_write, "run", {})
         return result
 
+    def expect_absent(self, key: bytes) -> None:
+        """The write assumes that in any case."""
+
     def note_write(self) -> None:
         warn_on_rollback(self.storage.meta.label)
 

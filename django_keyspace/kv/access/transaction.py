@@ -118,6 +118,7 @@ class Transaction:
     Arguments:
         database: the number of the alias's sub-store for models.
         is_repeated: whether the block's function runs again after a conflict.
+        may_guess: whether this is its first attempt, so that a wrong guess would only cause another.
 
     Attributes:
         key_conditions: an ordered set of conditions on the keys that were read through the cache.
@@ -127,8 +128,9 @@ class Transaction:
         lock: the block's tasks may run in several threads.
     """
 
-    def __init__(self, alias: str, database: int, is_repeated: bool) -> None:
+    def __init__(self, alias: str, database: int, is_repeated: bool, may_guess: bool) -> None:
         self.alias = alias
+        self.may_guess = may_guess
         self.process_id = os.getpid()
         self.is_open = True
         self.is_committed = False

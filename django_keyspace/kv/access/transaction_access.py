@@ -58,6 +58,13 @@ class TransactionAccess(Access):
         self.transaction.append(self.transaction.announcements, announced_write)
         return result
 
+    def expect_absent(self, key: bytes) -> None:
+        transaction = self.transaction
+        with transaction.lock:
+            # Fast path: this saves a read. If it is wrong, the commit fails, and the next attempt reads the key.
+            if transaction.may_guess and not transaction.view.has_seen(key):
+                transaction.view.guard([transaction.view.row(key, None)], is_for_write=True)
+
     def note_write(self) -> None:
         """A pending write stays only once it is committed, so the commit notes it."""
 

@@ -32,7 +32,6 @@ from django_keyspace.kv.transactions.commit import Commit
 from django_keyspace.kv.transactions.key_calls import BlockForCache, KeyCalls
 from django_keyspace.kv.transactions.postponed_jobs import drop_postponed_jobs_on_rollback
 from django_keyspace.kv.transactions.retries import Retries
-from django_keyspace.kv.writes.turns import Turns
 from django_keyspace.operations import MODELS_BASE
 from django_keyspace.operations.steps import Steps, map_calls
 
@@ -51,7 +50,7 @@ _ERROR_AFTER_COMMIT: Final = "An error has followed the commit of a kv.atomic() 
 class _Outermost:
     """An outermost block, which begins a transaction and commits it."""
 
-    def __init__(self, alias: str, turns: Turns | None) -> None:
+    def __init__(self, alias: str, retries: Retries | None) -> None:
         cache = keyspace_cache(alias)
         if is_guarded(cache):
             raise NotSupported(
@@ -59,9 +58,11 @@ class _Outermost:
                 "the outer block."
             )
         require_inherited_commit()
-        self.transaction = Transaction(alias, MODELS_BASE + cache._alias_state.config.database, turns is not None)
+        database = MODELS_BASE + cache._alias_state.config.database
+        may_guess = retries is not None and not retries.has_lost
+        self.transaction = Transaction(alias, database, is_repeated=retries is not None, may_guess=may_guess)
         self.keys = KeyCalls(cache, self.transaction)
-        self.commit = Commit(cache, self.transaction, turns)
+        self.commit = Commit(cache, self.transaction, retries.turns if retries else None)
         self._cache = cache
         self._for_cache = BlockForCache(self.transaction, self.keys)
 
@@ -203,11 +204,11 @@ _entered: Final[ContextVar[tuple[_Outermost | _Inner, ...]]] = ContextVar("djang
 """The blocks of the open ``with`` statements. Like Django's, one ``atomic()`` object may serve several at once."""
 
 
-def _make_block(alias: str, turns: Turns | None = None) -> _Outermost | _Inner:
-    """Return a new block. Only a function that is repeated after a conflict has ``turns``."""
+def _make_block(alias: str, retries: Retries | None = None) -> _Outermost | _Inner:
+    """Return a new block. Only a function that is repeated after a conflict has ``retries``."""
     transaction = open_transaction()
     if transaction is None:
-        return _Outermost(alias, turns)
+        return _Outermost(alias, retries)
     if transaction.alias != alias:
         raise NotSupported(
             f"kv.atomic(using={alias!r}) cannot be part of kv.atomic(using={transaction.alias!r}), because a commit "
@@ -261,7 +262,7 @@ class AtomicBlock:
             try:
                 while True:
                     retries.begin_attempt()
-                    block = _make_block(self._alias, retries.turns if self._retry else None)
+                    block = _make_block(self._alias, retries if self._retry else None)
                     try:
                         with block:
                             return _refuse_coroutine(function(*args, **kwargs))
@@ -279,7 +280,7 @@ class AtomicBlock:
             try:
                 while True:
                     retries.begin_attempt()
-                    block = _make_block(self._alias, retries.turns if self._retry else None)
+                    block = _make_block(self._alias, retries if self._retry else None)
                     try:
                         async with block:
                             return await function(*args, **kwargs)

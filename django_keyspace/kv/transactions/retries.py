@@ -27,6 +27,11 @@ class Retries(EffectRunner):
         self._send_operation = alias_state.safe_engine.execute
         self._asend_operation = alias_state.safe_engine.aexecute
 
+    @property
+    def has_lost(self) -> bool:
+        """Whether an attempt has ended in a conflict."""
+        return self._losses > 0
+
     def begin_attempt(self) -> None:
         """Raise Conflict if the attempts are used up."""
         next(self._attempts)

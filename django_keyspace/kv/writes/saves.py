@@ -93,6 +93,9 @@ def _create(access: Access, obj: Model, timeout: object, raw: bool) -> Steps[Non
     data = storage.codec.new_data(obj, raw)
     data_with_id = data.copy()
     yield from give_ids(storage, [data_with_id])
+    auto_field = storage.meta.auto_field
+    if not access.is_direct and auto_field is not None and data[auto_field.name] is None:
+        access.expect_absent(storage.meta.record_key(storage.meta.key_of(data_with_id)))
     try:
         yield from insert(access, [(obj, data_with_id)], timeout)
     except DuplicateValue as error:

@@ -14,6 +14,7 @@ from django.db.models import Count, F, Max, Q, Sum
 from django_keyspace import kv
 from django_keyspace.exceptions import ConditionFailed, InvalidArgument, NotSupported
 from django_keyspace.kv.access import view
+from django_keyspace.kv.access.storage import storage_of
 from django_keyspace.store.writes.key_limit import STORED_KEY_BYTES_MAX
 from tests.kv.transactions.shop import Receipt, Stock, Ticket, discarded, outside
 from tests.support.waiting import await_condition
@@ -338,3 +339,13 @@ def test_a_repeated_function_refuses_an_object_from_before(write: Callable[[Any]
 def test_a_with_statement_cannot_be_repeated() -> None:
     with pytest.raises(NotSupported, match="cannot be repeated"), kv.atomic(retry=True):
         pass
+
+
+@pytest.mark.parametrize("retry", [False, True])
+def test_a_block_skips_automatic_ids_that_are_taken(retry: bool) -> None:
+    taken_ids = [Receipt.objects.create().pk for _ in range(3)]
+    storage = storage_of(Receipt)
+    storage._execute(("delete", storage.database, storage.meta.sequence_key))  # it has fallen behind
+    receipt = kv.atomic(retry=retry)(Receipt.objects.create)()
+    assert receipt.pk > max(taken_ids)
+    assert Receipt.objects.count() == 4
