@@ -16,7 +16,6 @@ from django_keyspace.task_backend.json_text import to_json
 from django_keyspace.task_backend.models import FAILED, READY, SUCCESSFUL, StoredTask, microseconds, now_us
 from django_keyspace.task_backend.results import result_of, task_of
 from django_keyspace.task_backend.retries import wait_before_retry_s
-from django_keyspace.task_backend.room import is_task_running
 from django_keyspace.task_backend.transitions import Outcome, finished
 
 logger = logging.getLogger("django_keyspace.tasks")
@@ -111,11 +110,7 @@ class Attempt:
 
 def _call(result: TaskResult[Any, Any]) -> object:
     context: list[object] = [TaskContext(task_result=result)] if result.task.takes_context else []
-    token = is_task_running.set(True)
-    try:
-        return result.task.call(*context, *result.args, **result.kwargs)
-    finally:
-        is_task_running.reset(token)
+    return result.task.call(*context, *result.args, **result.kwargs)
 
 
 def _is_interrupt(error: BaseException) -> bool:

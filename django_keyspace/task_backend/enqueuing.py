@@ -11,15 +11,17 @@ from django.tasks import Task, TaskResult
 from django.tasks.exceptions import InvalidTask
 from django.utils import timezone
 
-from django_keyspace.exceptions import ValueTooLarge
+from django_keyspace.exceptions import OUTAGES, NoSpace, ValueTooLarge
 from django_keyspace.kv.access.choice import access_to
-from django_keyspace.kv.access.storage import storage_of
+from django_keyspace.kv.access.storage import Storage, storage_of
+from django_keyspace.kv.errors import DuplicateValue
 from django_keyspace.task_backend.json_text import to_json
 from django_keyspace.task_backend.loading import import_task
 from django_keyspace.task_backend.models import StoredTask, now_us
 from django_keyspace.task_backend.options import Options
 from django_keyspace.task_backend.results import result_of
 from django_keyspace.task_backend.room import Room
+from django_keyspace.task_backend.running import outage_handler
 
 _GROWTH_BYTES: Final = 64 * 1024
 """The room that a task's object needs for its attempts and their errors."""
@@ -55,8 +57,24 @@ def store_task(options: Options, task: Task[Any, Any], args: Any, kwargs: Any) -
             f"The arguments of {task.module_path} take {size_bytes:,} bytes, and the limit is {size_max:,}. The task was "
             "not enqueued. Store the data first and pass its key, or raise the alias's value_bytes_max."
         )
-    Room(storage).add_task(partial(stored.save, force_insert=True, using=options.alias), size_bytes)
+    _insert(storage, stored, size_bytes)
     return result_of(stored, task)
+
+
+def _insert(storage: Storage, stored: StoredTask, size_bytes: int) -> None:
+    """Store a new task. If a running task enqueues it, wait out an outage."""
+    wait_out = outage_handler.get()
+    while True:
+        try:
+            Room(storage).add_task(partial(stored.save, force_insert=True, using=storage.alias), size_bytes)
+            return
+        except DuplicateValue:  # an earlier write has arrived after all
+            return
+        except OUTAGES as error:
+            # Waiting for room could be endless, since it may be this worker that has to make it.
+            if wait_out is None or isinstance(error, NoSpace):
+                raise
+            wait_out(error)
 
 
 def _require_importable(task: Task[Any, Any]) -> None:

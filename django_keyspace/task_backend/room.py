@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import logging
 from collections.abc import Callable
-from contextvars import ContextVar
 from typing import Final
 
 from django_keyspace._utils.rate_limited_log import RateLimitedLog
@@ -19,9 +18,8 @@ from django_keyspace.exceptions import NoSpace
 from django_keyspace.kv.access.storage import Storage
 from django_keyspace.task_backend.index import TaskIndex
 from django_keyspace.task_backend.models import SUCCESSFUL
+from django_keyspace.task_backend.running import outage_handler
 from django_keyspace.task_backend.transitions import delete_results
-
-is_task_running: Final = ContextVar("django_keyspace_task_is_running", default=False)
 
 _MAIN: Final = "tasks:reserve"
 _MARGIN: Final = "tasks:reserve:margin"
@@ -49,9 +47,8 @@ class Room:
             save()
             return
         except NoSpace:
-            if not is_task_running.get():
+            if outage_handler.get() is None:
                 raise
-        # The task would fail halfway, and its successor would be lost.
         self._reserve.release([_MAIN])
         while True:
             try:

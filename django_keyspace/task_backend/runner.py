@@ -18,6 +18,7 @@ from django_keyspace.task_backend.index import Picker
 from django_keyspace.task_backend.models import StoredTask
 from django_keyspace.task_backend.options import Options
 from django_keyspace.task_backend.room import Room
+from django_keyspace.task_backend.running import outage_handler
 from django_keyspace.task_backend.transitions import Claim, Ending, Outcome, Transition, write
 
 logger = logging.getLogger("django_keyspace.tasks")
@@ -58,7 +59,11 @@ class Runner:
 
     def run_attempt(self, attempt: Attempt) -> Outcome:
         """Call a task."""
-        return attempt.run()
+        token = outage_handler.set(self.wait_out)
+        try:
+            return attempt.run()
+        finally:
+            outage_handler.reset(token)
 
     def run_due_tasks(self) -> Iterator[TaskResult[Any, Any]]:
         """Run tasks until none is due or wanted, and yield the result of each attempt."""

@@ -14,6 +14,7 @@ from django.db import close_old_connections, reset_queries
 
 from django_keyspace._platform import register_at_fork
 from django_keyspace._utils.rate_limited_log import RateLimitedLog
+from django_keyspace.backend.per_request.serving import note_work
 from django_keyspace.exceptions import OUTAGES, KeyspaceError
 from django_keyspace.kv.errors import Conflict
 from django_keyspace.task_backend.attempts import Attempt
@@ -48,6 +49,7 @@ class Worker(Runner):
 
     def work(self, interval_s: float, is_batch: bool) -> None:
         """Run tasks, and pause for ``interval_s`` whenever none is due. With ``is_batch``, return then instead."""
+        note_work()
         with self._stopping_at_signals(), self._upkeep.running():
             while self.wants_task():
                 for _ in self.run_due_tasks():
@@ -72,7 +74,7 @@ class Worker(Runner):
     def run_attempt(self, attempt: Attempt) -> Outcome:
         """Call a task, and treat the SQL connections as Django does around a request."""
         _refresh_connections()
-        outcome = attempt.run()
+        outcome = super().run_attempt(attempt)
         _refresh_connections()
         return outcome
 

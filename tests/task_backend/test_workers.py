@@ -1,0 +1,135 @@
+"""Real workers, which are stopped, killed and cut off from their stores."""
+
+from __future__ import annotations
+
+import signal
+from typing import Any
+
+import pytest
+
+pytest.importorskip("django.tasks")
+
+
+from django_keyspace import kv
+from django_keyspace.task_backend import WorkerLost
+from django_keyspace.testing import running_cluster, running_node
+from tests.contract.engines import _running_fleet
+from tests.support.waiting import await_condition
+from tests.task_backend.conftest import Site, status_of
+from tests.task_backend.stepping import stored_tasks
+
+pytestmark = pytest.mark.slow
+
+
+def await_notes(site: Site, count: int) -> None:
+    await_condition(lambda: len(site.notes()) >= count, what="too few tasks have started")
+
+
+def test_flags_choose_the_tasks_and_failures_are_printed(site: Site, shop: Any) -> None:
+    shop.note.using(queue_name="mail").enqueue("mail")
+    failed = shop.misbehave.enqueue("interrupt")
+    results = [shop.note.enqueue(name) for name in "abc"]
+    assert site.start_worker("--queue-name", "default", "--max-tasks", "3").wait(60) == 0
+    assert (site.notes(), status_of(failed), status_of(results[2]), results[2].attempts) == (
+        ["a", "b"],
+        "FAILED",
+        "READY",
+        0,
+    )
+    assert "in misbehave" in site.log()
+    assert "SUCCESSFUL" not in site.log()
+    assert site.start_worker("--batch", "--verbosity", "2").wait(60) == 0
+    assert site.notes() == ["a", "b", "mail", "c"]
+    assert f"id={results[2].id} path=tests.task_backend.shop.note state=SUCCESSFUL" in site.log()
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+def test_a_signal_lets_the_task_finish(site: Site, shop: Any, number: int) -> None:
+    running, waiting = shop.hold.enqueue("go"), shop.note.enqueue("a")
+    worker = site.start_worker()
+    await_notes(site, 1)
+    worker.send_signal(number)
+    site.release("go-1")
+    assert worker.wait(60) == 0
+    assert (status_of(running), status_of(waiting), waiting.attempts) == ("SUCCESSFUL", "READY", 0)
+    idle_worker = site.start_worker("--interval", "1000")
+    site.await_status(waiting, "SUCCESSFUL")
+    idle_worker.send_signal(number)
+    assert idle_worker.wait(60) == 0
+
+
+def test_a_second_signal_kills(site: Site, shop: Any) -> None:
+    shop.hold.enqueue("never")
+    worker = site.start_worker()
+    await_notes(site, 1)
+    await_condition(lambda: worker.terminate() or worker.poll() is not None)
+    assert worker.returncode == -signal.SIGTERM
+
+
+def test_children_of_a_task_end_as_usual(site: Site, shop: Any) -> None:
+    results = [shop.terminate_child.enqueue(), shop.fork_and_exit.enqueue()]
+    assert site.start_worker("--batch").wait(100) == 0
+    assert [(status_of(result), result.return_value) for result in results] == [("SUCCESSFUL", -15), ("SUCCESSFUL", 7)]
+
+
+def test_a_killed_task_runs_again_but_not_forever(site: Site, shop: Any) -> None:
+    site.configure(lease=0.3)
+    once, always = shop.kill_worker.enqueue(1), shop.kill_worker.enqueue(99)
+    site.start_worker()
+
+    def restart_until_done() -> bool:
+        if site.workers[-1].poll() is not None:
+            site.start_worker()
+        return [status_of(once), status_of(always)] == ["SUCCESSFUL", "FAILED"]
+
+    await_condition(restart_until_done)
+    assert (once.attempts, [error.exception_class for error in always.errors]) == (2, [WorkerLost] * 3)
+
+
+def test_a_long_task_keeps_its_lease_while_schedules_fire(site: Site, shop: Any) -> None:
+    pytest.importorskip("cronsim")
+    site.configure(lease=2, schedules={"tick": {"task": "tests.task_backend.shop.echo", "cron": "* * * * * *"}})
+    result = shop.hold.enqueue("go")
+    site.start_worker()
+    site.start_worker()
+    ticks = stored_tasks().filter(path__endswith="echo", status="SUCCESSFUL")
+    await_condition(lambda: ticks.count() >= 7)
+    site.release("go-1")
+    site.await_status(result, "SUCCESSFUL")
+    assert (result.attempts, len(site.notes())) == (1, 1)
+
+
+@pytest.mark.node
+def test_workers_wait_out_a_restart_of_their_node(site: Site, shop: Any) -> None:
+    with running_node() as node:
+        site.use_store(node.location, timeout_ms=300)
+        result = shop.chain.enqueue("a", until="go")
+        site.start_worker()
+        await_notes(site, 1)
+        site.use_store(node.location)
+        node.kill()
+        site.release("go")
+        await_condition(lambda: "The worker waits for its store" in site.log())
+        node.start()
+        await_notes(site, 2)
+        site.await_status(result, "SUCCESSFUL")
+        assert (site.notes(), result.attempts) == (["a", "after-a"], 1)
+
+
+@pytest.mark.node
+@pytest.mark.parametrize("log", ["bundled", "etcd"])
+def test_each_task_runs_once_through_a_failover(site: Site, shop: Any, log: str) -> None:
+    (site.folder / "nodes").mkdir()
+    with running_cluster() if log == "bundled" else _running_fleet(site.folder / "nodes") as cluster:
+        site.use_store(cluster.location, timeout_ms=30_000)
+        with kv.atomic(using="records"):
+            for number in range(50):
+                shop.chain.enqueue(str(number), until="" if number < 10 else "go")
+        for _ in range(3):
+            site.start_worker()
+        await_notes(site, 10)
+        leader = cluster.leader()
+        site.release("go")
+        leader.kill()
+        await_condition(lambda: stored_tasks().filter(status="SUCCESSFUL").count() >= 100)
+        assert sorted(site.notes()) == sorted(f"{kind}{number}" for kind in ("", "after-") for number in range(50))
