@@ -15,7 +15,7 @@ import time
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Mapping, Sequence
 from operator import itemgetter
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
 
 from django_keyspace._utils.checksum import crc32
 from django_keyspace.exceptions import InvalidArgument
@@ -33,6 +33,8 @@ _pending_revisions: Final = itertools.count(2**62)
 """No store reaches these, so a condition on one fails instead of matching another write."""
 
 Condition = tuple[Any, ...]
+Conditions = dict[Condition, None]
+"""An ordered set."""
 
 
 class Span(NamedTuple):
@@ -98,12 +100,22 @@ class Pending(NamedTuple):
     expire: Expire = None
 
 
+class CountGuard(Protocol):
+    """The conditions of a count. A write of a field that the count does not use may break them, and yet not change it."""
+
+    conditions: Conditions
+
+    def renew(self) -> Steps[bool]:
+        """Count again. If the same objects match, replace the conditions and return True."""
+
+
 class View:
     """One database, as a transaction sees it.
 
     Attributes:
         pending: the writes, by key.
-        conditions: an ordered set of conditions, which hold as long as everything that was guarded is unchanged.
+        conditions: hold as long as everything that was guarded is unchanged, apart from counts.
+        counts: have conditions of their own.
         has_seen_changes: whether a query has found a key changed since an earlier read. The block can then not commit.
         has_repeated_reads: whether a read was answered from an earlier one, and may so be outdated.
     """
@@ -111,7 +123,8 @@ class View:
     def __init__(self, database: int) -> None:
         self.database = database
         self.pending: dict[bytes, Pending] = {}
-        self.conditions: dict[Condition, None] = {}
+        self.conditions: Conditions = {}
+        self.counts: list[CountGuard] = []
         self.has_seen_changes = False
         self.has_repeated_reads = False
         self._stored: dict[bytes, bytes | None] = {}
@@ -174,35 +187,55 @@ class View:
 
     # ------------------------------------------------------------------------------------------- guarding
 
-    def guard(self, rows: Sequence[Row], is_for_write: bool = False) -> None:
+    def guard(self, rows: Sequence[Row], is_for_write: bool = False, into: Conditions | None = None) -> None:
         """Make the commit depend on the records of some keys.
 
         Arguments:
             is_for_write: the keys are about to be written, so they count for that limit instead.
+            into: receives the conditions, if they are those of a count.
         """
+        conditions = self.conditions if into is None else into
         rows = [row for row in rows if row.key not in self.pending]  # the write has guarded what it depends on
         if not is_for_write:
             self._count_reads(sum(row.key not in self._stored for row in rows))
         for row in rows:
             self._keep(row)
-            self.conditions[unchanged(row.key, row.stored)] = None
+            conditions[unchanged(row.key, row.stored)] = None
 
-    def guard_span(self, span: Span, rows: Sequence[Row]) -> None:
+    def guard_span(self, span: Span, rows: Sequence[Row], conditions: Conditions) -> None:
         """Make the commit depend on all keys of a span, including the absent ones. ``rows`` are the fetched ones."""
         stored_rows = sorted(row for row in rows if row.stored is not None)
         digest = digest_of_rows([(row.key, row.stored or b"") for row in stored_rows])
         condition = ("range", span.low, span.high, digest)
-        if condition in self.conditions:
+        if condition in conditions:
             return
         # An empty span needs a condition too, so it counts as one key.
-        self._count_reads(sum(row.key not in self._stored for row in stored_rows) if stored_rows else 1)
+        is_new = not self.has_seen(span.low)
+        self._count_reads(sum(row.key not in self._stored for row in stored_rows) if stored_rows else is_new)
         for row in rows:
             self._keep(row)
-        self.conditions[condition] = None
+        conditions[condition] = None
         positions = self._overlapping(span)
         merged = [span, *self._spans[positions.start : positions.stop]]
         union = Span(min(part.low for part in merged), max(part.high for part in merged))
         self._spans[positions.start : positions.stop] = [union]
+
+    def all_conditions(self) -> Conditions:
+        """Return the conditions of everything that was guarded."""
+        conditions = dict(self.conditions)
+        for count in self.counts:
+            conditions |= count.conditions
+        return conditions
+
+    def renew(self, failed_condition: Condition) -> Steps[bool]:
+        """Replace a condition that only counts depend on. Returns False if others do, or if one of the counts has changed."""
+        counts = [count for count in self.counts if failed_condition in count.conditions]
+        if failed_condition in self.conditions or not counts:
+            return False
+        for count in counts:
+            if not (yield from count.renew()):
+                return False
+        return True
 
     def _keep(self, row: Row) -> None:
         if self.has_seen(row.key) and self._stored.get(row.key) != row.stored:

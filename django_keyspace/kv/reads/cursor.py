@@ -267,7 +267,10 @@ class _GuardedCursor(Cursor):
         return max(match_count - self._low, 0)
 
     def _reader(self, plan: QueryPlan, state: QueryState) -> GuardedReader:
-        return GuardedReader(self.storage, state, self._transaction, plan, self._where, self._high)
+        transaction = self._transaction
+        indexes = [leaf.source.index for leaf in plan.leaves()]
+        transaction.queried_indexes[self.storage].update(index.name for index in indexes if index is not None)
+        return GuardedReader(self.storage, state, transaction.view, transaction.lock, plan, self._where, self._high)
 
     def _read_guarded(self, plans: list[QueryPlan], state: QueryState) -> Steps[list[Found]]:
         """Return the whole slice. The fewer rows a plan passes, the rarer are conflicts."""

@@ -10,16 +10,18 @@ Guarding waits until the query has its answer. What an abandoned attempt has rea
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass, field
+from functools import partial
 from typing import Final, NamedTuple
 
 from django_keyspace.exceptions import UnknownOperation
 from django_keyspace.kv.access.storage import Storage
-from django_keyspace.kv.access.transaction import Transaction
-from django_keyspace.kv.access.view import Row, Span
+from django_keyspace.kv.access.view import Conditions, Pending, Row, Span, View
 from django_keyspace.kv.queries.terms import Order, Term
 from django_keyspace.kv.reads.batches import matching
 from django_keyspace.kv.reads.planner import QueryPlan
-from django_keyspace.kv.reads.query_state import QueryState
+from django_keyspace.kv.reads.query_state import LATEST, QueryState
 from django_keyspace.kv.records import Found
 from django_keyspace.kv.writes.computed_defaults import store_defaults
 from django_keyspace.operations import PAGE_ROWS_MAX
@@ -31,6 +33,8 @@ from django_keyspace.store.records.record import payload_of
 _FIRST_ROWS_MIN: Final = 8
 _FIRST_ROWS_MAX: Final = 250
 _PAGE_GROWTH: Final = 4
+_RENEWALS_MAX: Final = 5
+"""A count that is outdated so often stands beside a busy writer. Its block had better take a turn."""
 
 
 class _Page(NamedTuple):
@@ -50,39 +54,41 @@ class GuardedReader:
     """One query in a transaction.
 
     Arguments:
+        lock: guards the view against the block's other threads.
         where: the whole condition. Each object is tested against it, because spans may be wider than the plan's ranges.
         limit: how many matches are needed.
     """
 
     def __init__(
-        self, storage: Storage, state: QueryState, transaction: Transaction, plan: QueryPlan, where: Term, limit: int
+        self,
+        storage: Storage,
+        state: QueryState,
+        view: View,
+        lock: AbstractContextManager[object],
+        plan: QueryPlan,
+        where: Term,
+        limit: int,
     ) -> None:
         self._storage = storage
         self._state = state
-        self._transaction = transaction
-        self._view = transaction.view
+        self._view = view
+        self._lock = lock
         self._plan = plan
         self._where = where
         self._limit = limit
         self._matches: list[Found] = []
-        self._matched_keys: set[bytes] = set()  # several branches of a union may find an object
+        self.matched_keys: set[bytes] = set()  # several branches of a union may find an object
         self._has_enough = False
         self._is_count = False
         self._passed_keys: set[bytes] = set()
+        self._passed_writes: dict[bytes, Pending] = {}
         self._passed_spans: list[tuple[Span, list[Row]]] = []
         self._passed_single_rows: list[Row] = []
 
     def read(self) -> Steps[list[Found]]:
         """Return the first matches, in the query's order."""
-        for leaf in self._plan.leaves():
-            if leaf.source.index is not None:
-                self._transaction.queried_indexes[self._storage].add(leaf.source.index.name)
-            keys = leaf.keys or ()
-            for start in range(0, len(keys), PAGE_ROWS_MAX):
-                yield from self._look_up(leaf, keys[start : start + PAGE_ROWS_MAX])
-            for key_range in leaf.ranges:
-                yield from self._walk(leaf, Span.below(*key_range.bounds))
-        self._state.when_answered(self._guard)
+        yield from self._find_matches()
+        self._state.when_answered(partial(self._guard, self._view.conditions))
         if order := self._plan.presorted + self._plan.sort:
             self._matches.sort(key=self._sort_key(order))
         return self._matches[: self._limit]
@@ -90,13 +96,29 @@ class GuardedReader:
     def count(self) -> Steps[int]:
         """Return the number of the first matches. Where an index decides which objects match, only that is guarded."""
         self._is_count = True
-        return len((yield from self.read()))
+        yield from self._find_matches()
+        self._state.when_answered(self._guard_count)
+        return min(len(self._matches), self._limit)
 
-    def _guard(self) -> None:
-        with self._transaction.lock:
+    def _find_matches(self) -> Steps[None]:
+        for leaf in self._plan.leaves():
+            keys = leaf.keys or ()
+            for start in range(0, len(keys), PAGE_ROWS_MAX):
+                yield from self._look_up(leaf, keys[start : start + PAGE_ROWS_MAX])
+            for key_range in leaf.ranges:
+                yield from self._walk(leaf, Span.below(*key_range.bounds))
+
+    def _guard(self, conditions: Conditions) -> None:
+        single_rows = {row.key: row for row in self._passed_single_rows}
+        with self._lock:
             for span, rows in self._passed_spans:
-                self._view.guard_span(span, rows)
-            self._view.guard(list({row.key: row for row in self._passed_single_rows}.values()))
+                self._view.guard_span(span, rows, conditions)
+            self._view.guard(list(single_rows.values()), into=conditions)
+
+    def _guard_count(self) -> None:
+        count = _Count(self._storage, self._plan, self._where, self._limit, self._passed_writes, self.matched_keys)
+        self._guard(count.conditions)
+        self._view.counts.append(count)
 
     def _look_up(self, leaf: QueryPlan, keys: Sequence[bytes]) -> Steps[None]:
         if self._has_enough:
@@ -201,6 +223,10 @@ class GuardedReader:
             span = page.span.up_to(rows[-1].key, leaf.forward) if self._has_enough else page.span
             self._passed_spans.append((span, rows))
         self._passed_keys.update(row.key for row in rows)
+        if self._is_count and (pending := self._view.pending):
+            for row in (*rows, *page.objects.values()):
+                if write := pending.get(row.key):
+                    self._passed_writes[row.key] = write
         is_decided_by_index = self._is_count and not leaf.residual.children
         if leaf.source.index is not None and not is_decided_by_index:
             self._passed_single_rows += [page.objects[row.key] for row in rows if row.key in page.objects]
@@ -219,9 +245,9 @@ class GuardedReader:
             if row.key not in objects:
                 continue
             key = self._object_key(objects[row.key])
-            if key not in matching_records or key in self._matched_keys:
+            if key not in matching_records or key in self.matched_keys:
                 continue
-            self._matched_keys.add(key)
+            self.matched_keys.add(key)
             self._matches.append((key, matching_records[key]))
             if self._can_stop_at(row):
                 self._has_enough = True
@@ -250,3 +276,36 @@ class GuardedReader:
             return [sort.key(row) for sort in order]
 
         return sort_key
+
+
+@dataclass
+class _Count:
+    """What a block's commit needs to repeat a count: a ``CountGuard``.
+
+    Attributes:
+        writes: the block's pending writes that the count has seen.
+    """
+
+    storage: Storage
+    plan: QueryPlan
+    where: Term
+    limit: int
+    writes: dict[bytes, Pending]
+    matched_keys: set[bytes]
+    conditions: Conditions = field(default_factory=dict)
+    renewals: int = 0
+
+    def renew(self) -> Steps[bool]:
+        self.renewals += 1
+        if self.renewals > _RENEWALS_MAX:
+            return False
+        view = View(self.storage.database)
+        view.write(self.writes)
+        # The reads need not see one state, since the commit checks them all.
+        reader = GuardedReader(self.storage, LATEST, view, nullcontext(), self.plan, self.where, self.limit)
+        yield from reader.count()
+        (recount,) = view.counts
+        if reader.matched_keys != self.matched_keys:
+            return False
+        self.conditions = recount.conditions
+        return True

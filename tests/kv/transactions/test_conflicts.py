@@ -42,6 +42,18 @@ def failed_inner_read() -> None:
         tickets.get(pk=2)
 
 
+def count_after_own_writes() -> None:
+    tickets.create(pk=7)
+    Ticket(pk=4).delete()
+    tickets.count()
+    tickets.create(pk=8)
+
+
+def delete_and_find_another() -> None:
+    tickets.filter(pk__in=[3, 4, 6]).delete()
+    assert tickets.exists()
+
+
 CONFLICTS = {
     "object": (lambda: tickets.get(pk=2), change(2, price=5)),
     "async object": (lambda: asyncio.run(tickets.aget(pk=2)), change(2, price=5)),
@@ -51,6 +63,10 @@ CONFLICTS = {
     "missing key": (lambda: tickets.filter(pk=9).exists(), add(9)),
     "missing unique value": (lambda: tickets.filter(code=9).exists(), add(9, code=9)),
     "count": (lambda: tickets.filter(buyer="ada").count(), add(9, "ada")),
+    "count of all objects": (tickets.count, add(9)),
+    "count after own writes": (count_after_own_writes, add(9)),
+    "count and object": (lambda: (tickets.count(), tickets.get(pk=2)), change(2, price=5)),
+    "last match that the block has not deleted": (delete_and_find_another, lambda: Ticket(pk=2).delete()),
     "groups": (lambda: list(tickets.values("buyer").annotate(Count("pk"))), add(9)),
     "distinct": (lambda: list(tickets.values("buyer").distinct()), add(9)),
     "empty result": (lambda: list(tickets.filter(buyer="eve")), change(4, buyer="eve")),
@@ -74,6 +90,10 @@ COMMITS = {
     "neighbouring value": (lambda: tickets.filter(buyer="ada").count(), add(9, "adb")),
     "other field of a count": (lambda: tickets.filter(buyer="ada").count(), change(2, price=5)),
     "other field of exists()": (lambda: tickets.filter(code=20).exists(), change(2, price=5)),
+    "other field of all objects": (tickets.count, change(2, price=5)),
+    "other field of a key": (lambda: tickets.filter(pk=2).exists(), change(2, price=5)),
+    "other field of a residual": (lambda: tickets.filter(buyer="ada", price=10).count(), change(3, code=31)),
+    "count after own writes": (count_after_own_writes, change(3, price=5)),
     "longer value": (lambda: tickets.filter(buyer="ada").count(), add(9, "adam")),
     "exclusive end": (lambda: list(tickets.filter(pk__lt=4)), change(4, price=5)),
     "exclusive start": (lambda: list(tickets.filter(pk__gt=3)), change(3, price=5)),
@@ -150,6 +170,19 @@ def test_reads_by_key_repeat_so_that_a_rival_causes_no_error_before_the_end() ->
         assert tickets.filter(pk__gt=8).exists()
         statements.append("done")
     assert statements == ["done"]
+
+
+def test_a_function_that_fails_after_it_has_seen_a_change_runs_again() -> None:
+    rivals = [lambda: tickets.filter(buyer="bob").delete()]
+
+    @kv.atomic(retry=True)
+    def price_of_bobs_ticket() -> int | None:
+        if not tickets.filter(buyer="bob").exists():
+            return None
+        outside(rivals.pop())
+        return int(tickets.get(buyer="bob").price)
+
+    assert price_of_bobs_ticket() is None
 
 
 @pytest.mark.parametrize("order", ["pk", "-pk", "buyer", "-buyer"])
