@@ -13,6 +13,7 @@ from django_keyspace.operations import scan_walker, scanner, unwrap
 SMALL_LIMITS = {
     "FIRST_ROWS": 2,
     "_FIRST_ROWS": 2,
+    "_WHOLE_FIRST_ROWS": 2,
     "_FEW": 1,
     "SMALL": 6,
     "PROBES_PER_OBJECT": 2,

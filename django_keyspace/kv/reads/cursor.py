@@ -90,7 +90,8 @@ class Cursor:
 
     def _open_matches(self, plan: QueryPlan) -> Steps[Matches]:
         if not plan.uses_index:
-            return KeyWalk(self.storage, self._state, plan, FIRST_ROWS if self.streams else PAGE_ROWS_MAX)
+            open_walk = KeyWalk if self.streams else KeyWalk.whole
+            return open_walk(self.storage, self._state, plan)
         if not self.streams:
             return (yield from Listing.of_all(self.storage, self._state, plan, self._where, SMALL))
         listing = yield from Listing.of_all(self.storage, self._state, plan, self._where, FIRST_ROWS)

@@ -138,7 +138,7 @@ class GuardedReader:
 
     def _walk(self, leaf: QueryPlan, span: Span | None) -> Steps[None]:
         row_count = min(max(self._limit, _FIRST_ROWS_MIN), _FIRST_ROWS_MAX)
-        if self._limit == UNLIMITED:
+        if self._limit == UNLIMITED and leaf.source.index is not None:  # this read stops at the end of the span
             row_count = PAGE_ROWS_MAX
         while span is not None and not self._has_enough:
             page, span = yield from self._fetch_page(leaf, span, row_count)

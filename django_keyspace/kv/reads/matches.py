@@ -33,6 +33,10 @@ from django_keyspace.store.records.record import revision_of
 
 FIRST_ROWS: Final = 50
 """Rows of the first page; each further page has twice as many, up to the most that one call returns."""
+_WHOLE_FIRST_ROWS: Final = 400
+"""The same if all rows will be read. Most results then fit into one page, and repeating it in a held state costs little."""
+_LONG_WALK_ROWS: Final = 190
+"""Beyond pages of this size, they grow twice as fast. That makes up for the call that ends a held state."""
 
 _Sortable = tuple[list[bytes], Found]
 """A record behind the values that it is sorted by."""
@@ -80,7 +84,7 @@ class Matches:
         if self.may_warn:
             warn_if_scan_passes_limit(storage, self._plan, self.loaded_count, self.loaded_count + len(records))
         self.loaded_count += len(records)
-        self.page_rows = 2 * page_size
+        self.page_rows = page_size * (2 if page_size < _LONG_WALK_ROWS else 4)
         if storage.schema.known.unfilled:  # objects that are older than a field get its default before they are tested
             records = yield from self._with_defaults(records)
         return self._matching(records)
@@ -162,6 +166,13 @@ class KeyWalk(Matches):
         self._prefix_bytes = len(plan.source.prefix)
         self._lookups_left = plan.keys or ()
         self._ranges_left = list(reversed(plan.ranges))  # a stack, with the next range on top
+
+    @classmethod
+    def whole(cls, storage: Storage, state: QueryState, plan: QueryPlan) -> KeyWalk:
+        """Return the walk of a query that reads all rows of its plan."""
+        # "list" knows no end but that of a prefix, so a large page would run far beyond a short range.
+        ends_with_prefix = all(key_range.ends_with_prefix(plan.forward) for key_range in plan.ranges)
+        return cls(storage, state, plan, _WHOLE_FIRST_ROWS if ends_with_prefix else FIRST_ROWS)
 
     def _load_page(self, page_size: int) -> Steps[list[Found] | None]:
         if self._lookups_left:

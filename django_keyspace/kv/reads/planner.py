@@ -92,6 +92,10 @@ class Range(NamedTuple):
         skip = AFTER if excludes_start else False
         return self.prefix, start[:KEY_BYTES_MAX], skip, forward
 
+    def ends_with_prefix(self, forward: bool) -> bool:
+        """Return whether a walk through the range goes on to the last key of its prefix."""
+        return self.high is None if forward else self.low == self.prefix
+
     def covers(self, key: bytes) -> bool:
         """Return True if a key lies in the range."""
         if not key.startswith(self.prefix) or key < self.low:

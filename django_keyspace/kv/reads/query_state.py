@@ -34,7 +34,7 @@ _ATTEMPTS: Final = 8
 _LISTED_READS_MAX: Final = 3
 """Beyond these reads of listed objects, one change would waste too much work."""
 _REPEATED_READS_MAX: Final = 7
-_REPEATED_ROWS_MAX: Final = 400
+_REPEATED_ROWS_MAX: Final = 200
 """Reading this many rows again costs less than the round trip that ends a held state."""
 _BATCHED_READS: Final = frozenset({"get_many", "list"})
 _FULL_WAIT_S: Final = 60.0

@@ -22,7 +22,6 @@ from django_keyspace.kv.reads.query_state import QueryState
 from django_keyspace.kv.reads.scans import cheapest
 from django_keyspace.kv.reads.slice_scan import SliceScan, first_window
 from django_keyspace.kv.records import Found
-from django_keyspace.operations import PAGE_ROWS_MAX
 from django_keyspace.operations.scan_questions import SMALL, UNLIMITED
 from django_keyspace.operations.steps import Steps
 
@@ -113,8 +112,10 @@ class Slice:
         matches: Matches
         if plan.uses_index:
             matches = yield from Listing.of_all(self._storage, self._state, plan, self._where)
+        elif plan.sort:
+            matches = KeyWalk.whole(self._storage, self._state, plan)
         else:
-            matches = KeyWalk(self._storage, self._state, plan, PAGE_ROWS_MAX if plan.sort else FIRST_ROWS)
+            matches = KeyWalk(self._storage, self._state, plan)
         if not plan.sort and not plan.presorted:
             records = yield from matches.read_slice(self._low, self._high)
             return records or []

@@ -306,8 +306,8 @@ def test_round_trips_beside_a_busy_cache(define: Define, monkeypatch: pytest.Mon
         ("page with a filter", lambda: list(objects.filter(y__lt=2950).order_by("-x")[:20]), 3),
         ("count", objects.count, 1),
         ("small count", objects.filter(x=1).count, 2),
-        ("300 objects", lambda: list(few.all()), 1),
-        ("3,000 objects", lambda: list(objects.all()), 4),
+        ("300 objects", lambda: list(objects.filter(pk__gte=2700)), 1),
+        ("3,000 objects", lambda: list(objects.all()), 5),
         ("3,000 by an index", lambda: list(objects.filter(x__gte=0)), 4),
         ("page in a block", kv.atomic(lambda: list(objects.order_by("-x")[:20])), 1),
     ]:
