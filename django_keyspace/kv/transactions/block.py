@@ -64,6 +64,7 @@ class _Outermost:
         self.keys = KeyCalls(cache, self.transaction)
         self.commit = Commit(cache, self.transaction, retries.turns if retries else None)
         self._cache = cache
+        self._is_repeated = turns is not None
         self._for_cache = BlockForCache(self.transaction, self.keys)
 
     def __enter__(self) -> Atomic:
@@ -80,11 +81,18 @@ class _Outermost:
         self.keys._close()
         _keys.set(None)
 
+    def _may_be_due_to_rival(self, error: BaseException) -> bool:
+        """Return whether a block that has raised an error should raise Conflict instead, if its reads are outdated."""
+        if isinstance(error, _INTEGRITY_ERRORS):
+            return True
+        # Two queries have disagreed, as when get() misses what exists() has found. Another run will not fail like that.
+        return self._is_repeated and self.transaction.view.has_seen_changes and isinstance(error, Exception)
+
     def __exit__(self, kind: type[BaseException] | None, error: Any, traceback: Any) -> None:
         self._close()
         if kind is not None:
             self.transaction.end()
-            if isinstance(error, _INTEGRITY_ERRORS):
+            if self._may_be_due_to_rival(error):
                 self.commit._run(self.commit.verify_reads())
             return
         announcements = list(self.transaction.announcements)  # a rollback empties the list
@@ -109,7 +117,7 @@ class _Outermost:
         self._close()
         if kind is not None:
             self.transaction.end()
-            if isinstance(error, _INTEGRITY_ERRORS):
+            if self._may_be_due_to_rival(error):
                 await self.commit._arun(self.commit.verify_reads())
             return
         await run_to_completion(self._acommit())

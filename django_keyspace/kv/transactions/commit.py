@@ -67,7 +67,6 @@ class Commit(EffectRunner):
     def _send(self, key_conditions: list[Any], key_calls: list[Call]) -> Steps[tuple[bool, Any]]:
         transaction = self._transaction
         view = transaction.view
-        read_conditions = self._read_conditions()
         object_calls, sample_keys = view.final_calls()
         # All keys with one expiry share their new revision and deadline, so one of each is read back.
         read_back = ("get_many", view.database, list(sample_keys.values()))
@@ -75,18 +74,21 @@ class Commit(EffectRunner):
         for _ in limited_attempts(self._cache._alias_state.config.timeout_ms, "the definition of a model"):
             schemas = transaction.schemas.values()
             schema_conditions = [condition for schema in schemas for condition in schema.state.conditions]
+            read_conditions = self._read_conditions()
             conditions = [*schema_conditions, *read_conditions, *key_conditions]
             turn_conditions = self._turns.conditions(turn_keys)
             calls = [*key_calls, *object_calls, *self._turns.release_calls(), read_back]
             is_applied, result = yield from ops.atomic([*conditions, *turn_conditions], calls)
             # After a failure, the result is the position of the condition that does not hold.
-            if is_applied or len(schema_conditions) <= result < len(conditions):
+            if is_applied:
                 break
             if result < len(schema_conditions):
                 yield from self._reread_schemas()
-            else:
+            elif result >= len(conditions):
                 _, (_, turn_key) = turn_conditions[result - len(conditions)]
                 yield from self._turns.wait_for(turn_key)
+            elif not (yield from self._renew(conditions[result])):
+                break
         if is_applied:
             transaction.is_committed = True
             self._turns.note_released()
@@ -99,16 +101,22 @@ class Commit(EffectRunner):
 
     def verify_reads(self) -> Steps[None]:
         """Raise Conflict if something that the block has read has changed. Writes nothing."""
-        read_conditions = self._read_conditions()
-        if not read_conditions:
-            return
-        are_current, position = yield from ops.atomic(read_conditions, [])
-        if not are_current:
-            raise self._outdated_read(read_conditions[position])
+        while read_conditions := self._read_conditions():
+            are_current, position = yield from ops.atomic(read_conditions, [])
+            if are_current:
+                return
+            if not (yield from self._renew(read_conditions[position])):
+                raise self._outdated_read(read_conditions[position])
+
+    def _renew(self, failed_condition: tuple[int, Any]) -> Steps[bool]:
+        """Replace a condition if it belongs to a count whose answer is still right. Returns whether it did."""
+        view = self._transaction.view
+        database, condition = failed_condition
+        return database == view.database and (yield from view.renew(condition))
 
     def _read_conditions(self) -> list[tuple[int, Condition]]:
         view = self._transaction.view
-        on_objects = [(view.database, condition) for condition in view.conditions]
+        on_objects = [(view.database, condition) for condition in view.all_conditions()]
         on_keys = [(self._cache._database, condition) for condition in self._transaction.key_conditions]
         return on_objects + on_keys
 

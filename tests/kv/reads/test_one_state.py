@@ -98,6 +98,7 @@ def open_accounts() -> Callable[[], None]:
 def small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     shrink_pages(monkeypatch)
     monkeypatch.setattr(guarded_reader, "PAGE_ROWS_MAX", 9)
+    monkeypatch.setattr(guarded_reader, "_FIRST_ROWS_MAX", 2)
     monkeypatch.setattr(query_state, "_REPEATED_ROWS_MAX", 5)
     monkeypatch.setattr("django_keyspace.kv.schema.index_status.TRUSTED_S", 3600)
 
