@@ -64,7 +64,7 @@ class _Outermost:
         self.keys = KeyCalls(cache, self.transaction)
         self.commit = Commit(cache, self.transaction, retries.turns if retries else None)
         self._cache = cache
-        self._is_repeated = turns is not None
+        self._is_repeated = retries is not None
         self._for_cache = BlockForCache(self.transaction, self.keys)
 
     def __enter__(self) -> Atomic:

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from django_keyspace._platform import REPLACES_OPEN_FILES
 from django_keyspace.operations.states import FULL, HELD, LOST
 from django_keyspace.store import Store, StoreOptions, forget_store, open_store
 from django_keyspace.store.concurrency import held_states
@@ -94,6 +95,21 @@ def test_remapping_and_closing_end_the_states_and_their_thread(store: Store) -> 
         assert not any(isinstance(job, held_states.HeldStates) and job.limit_bytes() == 16 * MIB for job in jobs)
         assert outcome(store) == LOST
         assert got(store, b"key") == b"old"
+
+
+@pytest.mark.skipif(not REPLACES_OPEN_FILES, reason="the file is compacted only when the store is opened")
+def test_a_state_does_not_outlive_its_compacted_file(store: Store) -> None:
+    outcome(store, begins=True)
+    environment = store._opened()
+    environment.outgrown_bytes = 0
+
+    def is_replaced() -> bool:
+        put(store, b"key", b"new")
+        return store._opened() is not environment
+
+    await_condition(is_replaced)
+    assert outcome(store) == LOST
+    assert outcome(store, begins=True) == HELD
 
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork()")
