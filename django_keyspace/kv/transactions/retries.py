@@ -2,13 +2,31 @@
 
 from __future__ import annotations
 
+from collections import deque
+from typing import Final
+
 from django_keyspace._platform import steady_s
 from django_keyspace.backend.aliases import keyspace_cache
 from django_keyspace.backend.sync_async.effects import EffectRunner, Sleep
 from django_keyspace.kv.attempts import limited_attempts, pause_after_loss_s
-from django_keyspace.kv.writes.turns import TURN_S_MAX, Turns
+from django_keyspace.kv.writes.turns import TURN_S_MAX, Turns, model_turn
 from django_keyspace.operations import MODELS_BASE
 from django_keyspace.operations.steps import Steps
+
+_recent_conflicts: Final[deque[list[bytes]]] = deque(maxlen=4)
+"""The contested turns of this process's latest first losses."""
+
+
+def _note_first_loss(turn_keys: list[bytes]) -> bool:
+    """Remember a function's first conflict. Return True if it looks like chance, because all recent ones were over other objects.
+
+    The next attempt is then likely to win without a turn, which would cost a synced write and stall others.
+    """
+    earlier_conflicts = list(_recent_conflicts)
+    _recent_conflicts.append(turn_keys)
+    is_over_objects = all(key != model_turn(key) for key in turn_keys)
+    has_enough_history = len(earlier_conflicts) == _recent_conflicts.maxlen
+    return is_over_objects and has_enough_history and all(map(set(turn_keys).isdisjoint, earlier_conflicts))
 
 
 class Retries(EffectRunner):
@@ -41,6 +59,8 @@ class Retries(EffectRunner):
     def wait(self, turn_keys: list[bytes]) -> Steps[None]:
         """Count a lost attempt, and wait for the turns that the next one needs, or else for a random time."""
         self._losses += 1
+        if turn_keys and self._losses == 1 and _note_first_loss(turn_keys):
+            return
         attempt_s = max(steady_s() - self._began_s - self.turns.waited_s, 0.0)
         # The turn of a slower function would stall others, and still expire before the commit.
         if turn_keys and attempt_s < TURN_S_MAX and (yield from self.turns.take(turn_keys, attempt_s)):

@@ -16,6 +16,7 @@ from django.db.models import F, Max, Sum
 
 from django_keyspace import kv
 from django_keyspace.exceptions import NoSpace, UnknownOutcome
+from django_keyspace.kv.transactions import retries
 from django_keyspace.kv.writes import turns
 from tests.kv.transactions.shop import Abort, outside
 from tests.support.waiting import await_condition
@@ -40,6 +41,7 @@ MODEL_TURN = b"mturns.product\0turn"
 def forty_products(alias: object, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """No turn expires by itself, however busy the machine is, and none may be left behind."""
     products.bulk_create(Product(pk) for pk in range(1, 41))
+    retries._recent_conflicts.clear()
     for name in ("TURN_S_MIN", "TURN_S_MAX", "_WAIT_S_MAX", "RETRY_S_MAX"):
         monkeypatch.setattr(turns, name, 600)
     monkeypatch.setattr("django_keyspace.kv.transactions.retries.TURN_S_MAX", 600)
@@ -345,3 +347,24 @@ def test_buyers_of_one_product_run_about_twice(is_async: bool) -> None:
             list(threads.map(lambda _: buy(), range(12)))
     assert products.aggregate(Sum("left")) == {"left__sum": 4000 - 12}
     assert len(runs) <= 26
+
+
+def test_scattered_conflicts_take_a_turn_only_after_a_second_loss() -> None:
+    def attempts_with_a_turn(pk: int, losses: int) -> list[bool]:
+        has_turn: list[bool] = []
+
+        @kv.atomic(retry=True)
+        def buy() -> None:
+            has_turn.append(bool(outside(held_turns)))
+            product = products.get(pk=pk)
+            if len(has_turn) <= losses:
+                view(pk)
+            product.save()
+
+        buy()
+        return has_turn
+
+    assert [attempts_with_a_turn(pk, losses=1) for pk in (1, 2, 3, 4)] == [[False, True]] * 4
+    assert attempts_with_a_turn(5, losses=1) == [False, False]
+    assert attempts_with_a_turn(5, losses=1) == [False, True]
+    assert attempts_with_a_turn(6, losses=2) == [False, False, True]
