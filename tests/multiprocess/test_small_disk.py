@@ -7,6 +7,7 @@ import os
 import random
 import shutil
 import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -15,7 +16,7 @@ from unittest import mock
 import lmdb
 import pytest
 
-from django_keyspace.backend import KeyspaceCache
+from django_keyspace.backend import DurableCache, KeyspaceCache
 from django_keyspace.exceptions import NoSpace
 from django_keyspace.store import Store
 from django_keyspace.store.stores import clearing
@@ -260,3 +261,49 @@ def test_the_state_file_can_be_written_on_a_full_disk(disk: Path) -> None:
     store.folder.mark_clean()
     assert json.loads((disk / "store" / "keyspace.json").read_text())["clean"] is True
     store.shutdown()
+
+
+DURABLE_WRITER = """
+import itertools, os, signal, sys
+from django.conf import settings
+settings.configure()
+from django_keyspace.backend import DurableCache
+from django_keyspace.exceptions import NoSpace
+folder, max_bytes, name = sys.argv[1:]
+records = DurableCache(folder, {"OPTIONS": {"max_bytes": max_bytes, "timeout_ms": 60_000}})
+for number in itertools.count():
+    try:
+        records.set(f"{name}:{number}", os.urandom(30_000))
+    except NoSpace:
+        break
+    print(f"{name}:{number}", flush=True)
+os.kill(os.getpid(), signal.SIGKILL)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("limit", ["the disk", "max_bytes"])
+def test_durable_writers_that_run_out_of_room_lose_nothing_and_can_delete(disk: Path, limit: str) -> None:
+    folder = disk / "store"
+    max_bytes = 1024 * MIB if limit == "the disk" else 4 * MIB
+    pipes: dict[str, Any] = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
+    writers = [
+        subprocess.Popen([sys.executable, "-c", DURABLE_WRITER, folder, str(max_bytes), name], **pipes)
+        for name in "abcd"
+    ]
+    outputs = [writer.communicate() for writer in writers]
+    assert not any("Traceback" in errors for _, errors in outputs), outputs
+    acknowledged = [key for keys, _ in outputs for key in keys.split()]
+    assert len(acknowledged) > 50
+    # The next boot returns to the checkpoint.
+    state = json.loads((folder / "keyspace.json").read_text())
+    (folder / "keyspace.json").write_text(json.dumps(state | {"boot_id": "another"}).ljust(4096))
+    if limit == "the disk":
+        fill(disk)
+    records = DurableCache(str(folder), {"OPTIONS": {"max_bytes": max_bytes}})
+    try:
+        assert all(map(records.has_key, acknowledged))
+        assert all(map(records.delete, acknowledged))
+        assert records.set("later", bytes(30_000))
+    finally:
+        records.shutdown()
