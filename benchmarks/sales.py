@@ -68,7 +68,8 @@ class Shop:
                 for objects in (self._seat, self._order, self._counter):
                     editor.create_model(objects.model)
             self._counter.create(left=seat_count)
-        self._seat.in_batches().bulk_create(self._seat.model(number=number) for number in range(seat_count))
+        seats = self._seat.in_batches() if self._is_key_value else self._seat
+        seats.bulk_create(self._seat.model(number=number) for number in range(seat_count))
 
     def seller(self) -> Callable[[int], None]:
         """Return the function that sells a seat."""
