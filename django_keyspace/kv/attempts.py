@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Final
 
 from django_keyspace._platform import steady_s
 from django_keyspace.kv.errors import Conflict
 
-RETRY_S_MAX: Final = 20.0
+_RETRY_S_MAX: Final = 20.0
 """Slow attempts end after this time, which is before a web server gives up on the request."""
 _ATTEMPTS_MIN: Final = 100
 _SLOW_ATTEMPTS_MIN: Final = 3
@@ -21,11 +21,15 @@ _PAUSE_S_MAX: Final = 0.5
 _RANDOM: Final = random.SystemRandom()  # leaves the site's seeded generator alone, and differs after a fork
 
 
-def limited_attempts(timeout_ms: int, subject: str) -> Iterator[None]:
-    """Allow retries for ``timeout_ms``, and until 100 attempts or 20 seconds are over. Then raise Conflict."""
+def limited_attempts(timeout_ms: int, subject: str, queued_s: Callable[[], float] = lambda: 0.0) -> Iterator[None]:
+    """Allow retries for ``timeout_ms``, and until 100 attempts or 20 seconds are over. Then raise Conflict.
+
+    Arguments:
+        queued_s: returns the time spent in the queue for a turn. That does not count, since no attempt was lost in it.
+    """
     began_s = steady_s()
     number = 0
-    while number < _SLOW_ATTEMPTS_MIN or _may_retry(number, steady_s() - began_s, timeout_ms):
+    while number < _SLOW_ATTEMPTS_MIN or _may_retry(number, steady_s() - began_s - queued_s(), timeout_ms):
         yield
         number += 1
     raise Conflict(
@@ -35,7 +39,7 @@ def limited_attempts(timeout_ms: int, subject: str) -> Iterator[None]:
 
 
 def _may_retry(attempt_count: int, elapsed_s: float, timeout_ms: int) -> bool:
-    return elapsed_s < timeout_ms / 1000 or (attempt_count < _ATTEMPTS_MIN and elapsed_s < RETRY_S_MAX)
+    return elapsed_s < timeout_ms / 1000 or (attempt_count < _ATTEMPTS_MIN and elapsed_s < _RETRY_S_MAX)
 
 
 def object_attempts(timeout_ms: int, label: str) -> Iterator[None]:

@@ -38,8 +38,10 @@ class Retries(EffectRunner):
 
     def __init__(self, alias: str) -> None:
         alias_state = keyspace_cache(alias)._alias_state
-        self.turns = Turns(MODELS_BASE + alias_state.config.database)
-        self._attempts = limited_attempts(alias_state.config.timeout_ms, "the data of a kv.atomic() block")
+        self.turns = turns = Turns(MODELS_BASE + alias_state.config.database)
+        self._attempts = limited_attempts(
+            alias_state.config.timeout_ms, "the data of a kv.atomic() block", lambda: turns.queued_s
+        )
         self._losses = 0
         self._began_s = 0.0
         self._send_operation = alias_state.safe_engine.execute

@@ -20,7 +20,7 @@ from django_keyspace._utils.checksum import crc32
 from django_keyspace.backend.sync_async.effects import CallMethod
 from django_keyspace.client.timers import asleep
 from django_keyspace.exceptions import KeyspaceError, NoSpace, TransportError, UnknownOutcome
-from django_keyspace.kv.attempts import RETRY_S_MAX, random_pause_s
+from django_keyspace.kv.attempts import random_pause_s
 from django_keyspace.kv.codec.codec import ENTRY_TAG
 from django_keyspace.operations import Call, ops
 from django_keyspace.operations.steps import Steps
@@ -38,6 +38,8 @@ _TURNS_MAX: Final = 4
 """A writer that loses despite so many turns takes no more, since it only stalls the others."""
 _WAIT_S_MAX: Final = 5.0
 """The longest wait for one holder, which may renew its turn."""
+_QUEUE_S_MAX: Final = 60.0
+"""The longest wait for own turns, while one holder follows another."""
 _PATIENCE_S: Final = 0.1
 """After waiting this long, a write lets no further holder go first. On a hot object, one turn follows another."""
 _PAUSE_S_MIN: Final = 0.004
@@ -74,17 +76,18 @@ class Turns:
     Attributes:
         held: the keys of its turns.
         waited_s: how long the current write has waited for other holders.
+        queued_s: how long the call has waited for its own turns.
     """
 
-    __slots__ = ("_database", "_queued_s", "_taken_count", "_token", "held", "waited_s")
+    __slots__ = ("_database", "_taken_count", "_token", "held", "queued_s", "waited_s")
 
     def __init__(self, database: int) -> None:
         self.held: tuple[bytes, ...] = ()
         self.waited_s = 0.0
+        self.queued_s = 0.0
         self._database = database
         self._token = b""  # the value of its turns
         self._taken_count = 0
-        self._queued_s = 0.0
 
     # ------------------------------------------------------------------------------------------- the turns of others
 
@@ -99,11 +102,15 @@ class Turns:
         """Wait until the present holder of a turn is done."""
         yield from self.release()  # two holders must not wait for each other
         self.waited_s += _PAUSE_S_MIN  # the refused write has taken time too
-        record = yield from ops.get(self._database, turn_key)
-        token = record and payload_of(record)
-        while record and payload_of(record) == token and self.waited_s < _WAIT_S_MAX:
-            self.waited_s += yield from _pause(self.waited_s / 2, [record])
+        token = None
+        while self.waited_s < _WAIT_S_MAX:
+            began_s = steady_s()
             record = yield from ops.get(self._database, turn_key)
+            if record is None or token not in (None, payload_of(record)):
+                return
+            token = payload_of(record)
+            elapsed_s = yield from _pause(self.waited_s / 2, [record], began_s)
+            self.waited_s += _WAIT_S_MAX if elapsed_s is None else elapsed_s
 
     # ------------------------------------------------------------------------------------------- own turns
 
@@ -116,7 +123,8 @@ class Turns:
         self._token = self._token or _thread_name() + os.urandom(8)
         self._taken_count += 1
         watched_keys = sorted({*turn_keys, *map(model_turn, turn_keys)})
-        while self._taken_count <= _TURNS_MAX and self._queued_s < RETRY_S_MAX:
+        while self._taken_count <= _TURNS_MAX and self.queued_s < _QUEUE_S_MAX:
+            began_s = steady_s()
             records = yield from ops.get_many(self._database, watched_keys)
             others = [record for record in records if record and payload_of(record) != self._token]
             if others:
@@ -129,7 +137,9 @@ class Turns:
                 except (NoSpace, UnknownOutcome):  # the write itself may still succeed, as a deletion in a full store
                     break
             # All pause alike, however long they have waited, so that newcomers have no advantage.
-            self._queued_s += yield from _pause(4 * attempt_s, others)
+            if (elapsed_s := (yield from _pause(4 * attempt_s, others, began_s))) is None:
+                break
+            self.queued_s += elapsed_s
         yield from self.release()
         return False
 
@@ -190,12 +200,11 @@ class _Pause(NamedTuple):
         return True
 
 
-def _pause(longest_s: float, turn_records: list[bytes]) -> Steps[float]:
-    """Pause for a random time, and return how long. Returns infinity, which ends any wait, if waiting is futile."""
+def _pause(longest_s: float, turn_records: list[bytes], began_s: float) -> Steps[float | None]:
+    """Pause for a random time. Returns the time since ``began_s``, or None if waiting for these turns is futile."""
     pause_s = random_pause_s(min(max(longest_s, _PAUSE_S_MIN), _PAUSE_S_MAX))
-    began_s = steady_s()
     if not (yield CallMethod(_Pause(pause_s, turn_records), "sleep", {})):
-        return float("inf")
+        return None
     return max(steady_s() - began_s, pause_s)  # a test may have frozen the clock
 
 

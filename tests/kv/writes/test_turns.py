@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
+import math
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -42,10 +43,10 @@ def forty_products(alias: object, monkeypatch: pytest.MonkeyPatch) -> Iterator[N
     """No turn expires by itself, however busy the machine is, and none may be left behind."""
     products.bulk_create(Product(pk) for pk in range(1, 41))
     retries._recent_conflicts.clear()
-    for name in ("TURN_S_MIN", "TURN_S_MAX", "_WAIT_S_MAX", "RETRY_S_MAX"):
+    for name in ("TURN_S_MIN", "TURN_S_MAX", "_WAIT_S_MAX", "_QUEUE_S_MAX"):
         monkeypatch.setattr(turns, name, 600)
     monkeypatch.setattr("django_keyspace.kv.transactions.retries.TURN_S_MAX", 600)
-    monkeypatch.setattr("django_keyspace.kv.attempts.RETRY_S_MAX", 600)
+    monkeypatch.setattr("django_keyspace.kv.attempts._RETRY_S_MAX", 600)
     yield
     assert held_turns() == []
 
@@ -312,6 +313,30 @@ def test_a_holder_that_has_to_wait_gives_up_its_turn() -> None:
             await_condition(lambda: has_turn.is_set() and held_turns() == [turn_of(2)])
         selling.result()
     assert products.get(pk=2).left == 99
+
+
+def test_the_time_in_the_queue_leaves_the_attempts_alone(monkeypatch: pytest.MonkeyPatch, pauses: list[float]) -> None:
+    """The first two pauses take a minute each here."""
+    monkeypatch.setattr("django_keyspace.kv.attempts._RETRY_S_MAX", 20)
+    monkeypatch.setattr(turns, "_QUEUE_S_MAX", math.inf)
+    for module in ("attempts", "writes.turns"):
+        monkeypatch.setattr(f"django_keyspace.kv.{module}.steady_s", lambda: 60 * min(len(pauses), 2))
+    runs: list[None] = []
+
+    @kv.atomic(retry=True)
+    def sell() -> None:
+        runs.append(None)
+        products.get(pk=2)
+        Product(pk=1).incr("left", -1)
+        if len(runs) < 5:
+            view(2)
+
+    with ThreadPoolExecutor(1) as thread:
+        with held_elsewhere(turn_of(1)):
+            selling = thread.submit(sell)
+            await_condition(lambda: len(pauses) > 1)
+        selling.result()
+    assert len(runs) == 5
 
 
 @pytest.mark.slow
