@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import random
 from bisect import bisect_left
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from django_keyspace.kv.access.storage import Storage
@@ -97,24 +97,32 @@ class Picker:
     of the oldest tasks of the highest priority. The window grows with each loss, and a lone worker keeps the order.
 
     Arguments:
-        queue_names: None for all queues.
+        queue_names: the queues to serve, or None for all.
+        allowed_names: the entry's ``QUEUES``.
     """
 
-    def __init__(self, storage: Storage, backend: str, queue_names: Sequence[str] | None) -> None:
+    def __init__(
+        self, storage: Storage, backend: str, queue_names: Sequence[str] | None, allowed_names: Collection[str]
+    ) -> None:
         self._index = TaskIndex(storage)
         self._scopes = [(READY, backend)] if queue_names is None else [(READY, backend, name) for name in queue_names]
+        # Fast path: an entry with one queue saves a read. Queues that a deploy has removed wait until that one is empty.
+        has_one_queue = queue_names is None and len(allowed_names) == 1
+        self._first_scopes = [(READY, backend, *allowed_names)] if has_one_queue else []
         self._window = 1.0
         self._random = random.Random()  # tasks may seed the global generator
 
     def pick(self) -> bytes | None:
         """Return the key of a due task, or None if there is none."""
-        moment_us = now_us()
-        lanes = [lane for scope in self._scopes for lane in self._index.lanes(scope, int(self._window), moment_us)]
+        lanes = self._due_lanes(self._first_scopes) or self._due_lanes(self._scopes)
         if not lanes:
             self._window = 1.0
             return None
         lane = min(lanes, key=lambda lane: (lane.rank, lane.due_us_of(lane.entries[0])))
         return lane.key_of(self._random.choice(lane.entries))
+
+    def _due_lanes(self, scopes: Sequence[Sequence[str]]) -> list[Lane]:
+        return [lane for scope in scopes for lane in self._index.lanes(scope, int(self._window), now_us())]
 
     def note_win(self) -> None:
         self._window = max(self._window * _WINDOW_SHRINKAGE, 1.0)

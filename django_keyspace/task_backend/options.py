@@ -30,11 +30,13 @@ class Options(NamedTuple):
     Attributes:
         backend: the entry's name in ``TASKS``.
         alias: the alias of ``CACHES`` that holds its tasks.
+        queue_names: its ``QUEUES``. If that is empty, any name is allowed.
         schedules: as the site has written them.
     """
 
     backend: str
     alias: str
+    queue_names: frozenset[str]
     lease_s: float
     result_timeout_s: float | None
     failure_timeout_s: float | None
@@ -54,6 +56,7 @@ def read_options(backend: str, options: object, queues: object) -> Options:
     return Options(
         backend=backend,
         alias=_checked_alias(f"{where}['alias']", values["alias"]),
+        queue_names=frozenset(queues),
         lease_s=_checked_duration_s(f"{where}['lease']", values["lease"]),
         result_timeout_s=timeout_s("result_timeout"),
         failure_timeout_s=timeout_s("failure_timeout"),

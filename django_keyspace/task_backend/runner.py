@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator, Sequence
-from typing import Any
+from typing import Any, Final
 
 from django.tasks import TaskResult
 from django.utils.crypto import get_random_string
@@ -19,9 +19,12 @@ from django_keyspace.task_backend.models import StoredTask
 from django_keyspace.task_backend.options import Options
 from django_keyspace.task_backend.room import Room
 from django_keyspace.task_backend.running import outage_handler
-from django_keyspace.task_backend.transitions import Claim, Ending, Outcome, Transition, write
+from django_keyspace.task_backend.transitions import Claim, ClaimLost, Ending, Outcome, Transition, write
 
 logger = logging.getLogger("django_keyspace.tasks")
+
+_SHARED_COMMIT_TRIES: Final = 4
+"""After so many lost races, an outcome is stored without a claim."""
 
 
 class Runner:
@@ -47,7 +50,7 @@ class Runner:
         self.worker_id = get_random_string(32)
         self.claims: tuple[Claim, ...] = ()
         self.attempt_count = 0
-        self._picker = Picker(self.storage, options.backend, queue_names)
+        self._picker = Picker(self.storage, options.backend, queue_names, options.queue_names)
 
     def wants_task(self) -> bool:
         """Return whether to claim another task."""
@@ -72,7 +75,7 @@ class Runner:
             attempt = Attempt(claim.task, self.sender)
             ending = Ending(claim, self.run_attempt(attempt))
             self.attempt_count += attempt.task is not None
-            next_claim = self._end_attempt(claim, attempt, ending)
+            next_claim = self._end_attempt(attempt, ending)
             if ending.task is None:
                 logger.warning(
                     "Task id=%s path=%s was deleted or taken from this worker, so the outcome of this attempt is dropped",
@@ -93,47 +96,52 @@ class Runner:
                 if claim is None:
                     return None
                 self.write_with_room([claim])
-            except KeyspaceError as error:
-                self.wait_out(error)
-                continue  # with the same claim, which may have been stored
-            if claim.task is None:
+            except ClaimLost:
                 self._picker.note_loss()
                 claim = None
+            except KeyspaceError as error:
+                self.wait_out(error)  # and then repeat the same claim, which may have been stored
         self._picker.note_win()
         self.claims = (claim,)
         return claim
 
-    def _pick(self) -> Claim | None:
-        """Return a claim for a due task, which is yet to be written."""
-        while key := self._picker.pick():
+    def _pick(self, other_than: bytes = b"") -> Claim | None:
+        """Return a claim for a due task, which is yet to be written.
+
+        ``other_than`` is the key of the task that is ending. It is due again if it was rescued from this very worker.
+        """
+        while (key := self._picker.pick()) and key != other_than:
             (record,) = self.storage._run(self.storage.committed.read_many([key]))
             if record is not None:
-                claim = Claim(key, record, self.worker_id)
-                if claim.is_possible(self.storage.codec.instance(record)):
-                    return claim
+                return Claim(key, record, self.worker_id)
             self._picker.note_loss()
         return None
 
-    def _end_attempt(self, claim: Claim, attempt: Attempt, ending: Ending) -> Claim | None:
+    def _end_attempt(self, attempt: Attempt, ending: Ending) -> Claim | None:
         """Store an outcome. Returns a claim for the next task if one is stored, or may be.
 
         Fast path: both share one commit, which halves a busy worker's syncs.
         """
         next_claim = None
-        try:
-            next_claim = self._pick() if self.wants_task() else None
-            if next_claim is not None and next_claim.key == claim.key:  # it was rescued from this very worker
-                next_claim = None
-            write(self.storage, self.options, [ending] if next_claim is None else [ending, next_claim])
-            if next_claim is not None and next_claim.task is None:
+        for _ in range(_SHARED_COMMIT_TRIES):
+            try:
+                next_claim = self._pick(other_than=ending.key) if self.wants_task() else None
+                if next_claim is None:
+                    break
+                self.claims += (next_claim,)
+                write(self.storage, self.options, [next_claim, ending])
+                break
+            except ClaimLost:
                 self._picker.note_loss()
                 next_claim = None
-        except KeyspaceError:  # it recurs in the single writes, which deal with it
-            self._end_alone(attempt, ending)
+            except KeyspaceError:  # it recurs in the single writes, which deal with it
+                break
+        self._end_alone(attempt, ending)
         self.claims = () if next_claim is None else (next_claim,)
         return next_claim
 
     def _end_alone(self, attempt: Attempt, ending: Ending) -> None:
+        """Store an outcome, unless it is stored already or its claim is lost."""
         while ending.task is None:
             try:
                 self.write_with_room([ending])

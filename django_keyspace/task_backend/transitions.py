@@ -40,6 +40,10 @@ class Outcome(NamedTuple):
     error: BaseException | None = None
 
 
+class ClaimLost(Exception):
+    """Another worker has claimed the task first, or it was deleted. Nothing was written."""
+
+
 class Transition:
     """A change of one task.
 
@@ -66,10 +70,6 @@ class Claim(Transition):
         self.token = secrets.token_hex(8)
         self._worker_id = worker_id
 
-    def is_possible(self, task: StoredTask) -> bool:
-        """Return whether a task waits, and is due."""
-        return bool(task.status == READY and task.due_us <= now_us())
-
     def is_held(self, task: StoredTask) -> bool:
         """Return whether a task is running under this claim."""
         return bool(task.status == RUNNING and task.claim == self.token)
@@ -77,8 +77,8 @@ class Claim(Transition):
     def changes(self, task: StoredTask, options: Options) -> Changes | None:
         if self.is_held(task):  # an earlier write has arrived after all
             return _new_lease(options)
-        if not self.is_possible(task):
-            return None
+        if task.status != READY or task.due_us > now_us():
+            raise ClaimLost
         now = timezone.now()
         return _new_lease(options) | {
             "status": RUNNING,
@@ -168,13 +168,18 @@ def _new_lease(options: Options) -> Changes:
 
 
 def write(storage: Storage, options: Options, transitions: Sequence[Transition]) -> None:
-    """Apply transitions of different tasks: in one commit, or one by one after a conflict. See their ``task`` afterwards."""
+    """Apply transitions of different tasks: in one commit, or one by one after a conflict. See their ``task`` afterwards.
+
+    A claim must come first, so that nothing is written if it raises :class:`ClaimLost`.
+    """
     by_key = {transition.key: transition for transition in transitions}
     statuses: dict[bytes, str] = {}
     plans = storage.meta.plans
 
     def edit(key: bytes, record: bytes | None, data: Data | None) -> Data | None:
         if record is None or data is None:  # deleted in the admin
+            if isinstance(by_key[key], Claim):
+                raise ClaimLost
             return None
         changes = by_key[key].changes(storage.codec.instance(record), options)
         if changes is None:
@@ -195,7 +200,9 @@ def write(storage: Storage, options: Options, transitions: Sequence[Transition])
         transition.task = storage.codec.instance(transition.record)
 
     writer = Writer(StoreAccess(storage), edit, timeout_s, on_stored)
-    storage._run(writer.run([(transition.key, transition.record) for transition in transitions]))
+    records = [(transition.key, transition.record) for transition in transitions]
+    # With a part size, the writer splits the commit after a conflict, instead of reserving a turn for it.
+    storage._run(writer.run(records, part_size=len(records)))
 
 
 def delete_results(storage: Storage, keys: Sequence[bytes]) -> None:
@@ -204,4 +211,4 @@ def delete_results(storage: Storage, keys: Sequence[bytes]) -> None:
     writer = Writer(
         StoreAccess(storage), lambda key, record, data: None if record is None else DELETE, lambda key: None
     )
-    storage._run(writer.run(list(zip(keys, records, strict=True))))
+    storage._run(writer.run(list(zip(keys, records, strict=True)), part_size=len(keys)))

@@ -141,6 +141,7 @@ def test_the_loser_of_a_race_still_stores_its_outcome(site: Site, shop: Any, mon
     intercept(monkeypatch, steal_the_second)
     run_tasks()
     assert (site.notes(), list(map(status_of, results))) == (["a", "c"], ["SUCCESSFUL", "RUNNING", "SUCCESSFUL"])
+    assert len(commits) == 5  # the rival's, the lost one, and three for two tasks
 
 
 @pytest.mark.parametrize("has_arrived", [True, False])

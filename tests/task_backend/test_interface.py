@@ -96,7 +96,8 @@ def test_any_queue_is_served_without_a_list_and_after_its_removal(site: Site, sh
     site.configure(queues=[])
     shop.note.using(queue_name="odd").enqueue("odd")
     site.configure(queues=["default"])
-    assert [result.task.queue_name for result in run_tasks()] == ["odd"]
+    shop.note.enqueue("usual")
+    assert [result.task.queue_name for result in run_tasks()] == ["default", "odd"]
 
 
 def test_results_are_found_by_their_uuid_only(shop: Any) -> None:
