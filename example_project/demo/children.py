@@ -90,13 +90,13 @@ class Child:
             return False
         return True
 
-    def end(self) -> None:
-        """End the process: politely, and after END_TIMEOUT_S for certain."""
+    def end(self, timeout_s: float = END_TIMEOUT_S) -> None:
+        """End the process: politely, and after the timeout for certain."""
         if not self.is_running():
             return
         try:
             self._process.send_signal(END_SIGNAL)
-            self._process.wait(END_TIMEOUT_S)
+            self._process.wait(timeout_s)
         except (subprocess.TimeoutExpired, OSError):  # without a console, Windows cannot send the signal
             self._process.kill()
             self._process.wait()

@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import re
 import statistics
+import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from importlib.util import find_spec
 
+import django
 from django.conf import settings
 from reader.visitors import COOKIE_NAME
 
@@ -26,6 +28,7 @@ FAILING_MODULE = "django.contrib.auth.models"  # Wants configured settings, whic
 NOT_SHOWN = ("antigravity", "json.nonsense", "..%2F..%2Fetc", "reader.views", "os._exit", "json.__main__")
 PARALLEL_VISITORS = 8
 PARALLEL_VISITS = 5
+PRELOAD_TIMEOUT_S = 60
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,6 +69,8 @@ class Walk:
         self.bookmarks()
         self.names()
         self.tips()
+        if django.VERSION >= (6, 0):
+            self.preload()
         self.searches_are_limited()
         return self.timings
 
@@ -216,6 +221,18 @@ class Walk:
             expect("asyncio" in similar, "/module/asyncoi/ does not suggest asyncio.")
         else:
             self.remarks.append('"Did you mean" was not checked, because it needs the search extra.')
+
+    def preload(self) -> None:
+        """A worker renders the modules of a package."""
+        path = "/module/json/preload/"
+        (token,) = re.findall(r'name="csrfmiddlewaretoken" value="([^"]+)"', self.page(path).body)
+        self.visitor.post(path, {"csrfmiddlewaretoken": token})
+        give_up_s = time.monotonic() + PRELOAD_TIMEOUT_S
+        while not re.fullmatch(r"(\d+) of \1 done.", progress := self.page(path).element("progress")):
+            expect(time.monotonic() < give_up_s, f"No worker has finished the task of {path}: {progress}")
+            time.sleep(0.1)
+        source = self.page("/module/json.decoder/").headers["X-Page-Cache"]
+        expect(source == "hit", "The worker has not put json.decoder into the cache.")
 
     def tips(self) -> None:
         """Exactly one of several simultaneous edits is saved, across both server processes."""

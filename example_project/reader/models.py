@@ -1,4 +1,4 @@
-"""Key-value models for visitors, reads and bookmarks. They need no tables or migrations.
+"""Key-value models for visitors, reads, bookmarks and preloads. They need no tables or migrations.
 
 They live on the alias ``records``, whose writes are on the disk when they return, and which nothing evicts.
 """
@@ -89,3 +89,15 @@ class Bookmark(kv.Model):
     def get_absolute_url(self) -> str:
         """Return the URL of the edit page."""
         return reverse("bookmark", args=[self.pk])
+
+
+class Preload(kv.Model):
+    """How many of a package's modules a background task has rendered. See ``tasks.py``."""
+
+    package = models.CharField(max_length=NAME_LENGTH_MAX)
+    total = models.PositiveIntegerField()
+    done = models.PositiveIntegerField(default=0)
+
+    class Meta:
+        using = "records"
+        key = "package"

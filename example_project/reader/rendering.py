@@ -94,7 +94,7 @@ def _render(name: str, spec: ModuleSpec) -> Page:
         raise
     parts["submodules"] = submodules(name, spec)
     # Adding "" turns the SafeString into a str, which is stored without pickling.
-    html = render_to_string("reader/_module_body.html", {"doc": parts}) + ""
+    html = render_to_string("reader/_module_body.html", {"doc": parts, "name": name}) + ""
     cost_ms = (time.perf_counter() - started) * 1000
     timeout_s = settings.READER["page_timeout_s"]
     cache.set_many({f"page:{name}": html, f"cold:{name}": cost_ms}, timeout_s, tags=MODULES_TAG)

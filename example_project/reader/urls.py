@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import django
 from django.urls import path, register_converter
 
 from reader import bookmarks, names, tips, views
@@ -36,3 +37,8 @@ urlpatterns = [
     path("bookmarks/<int:pk>/", bookmarks.bookmark, name="bookmark"),
     path("bookmarks/<int:pk>/delete/", bookmarks.delete_bookmark, name="delete-bookmark"),
 ]
+
+if django.VERSION >= (6, 0):
+    from reader import tasks
+
+    urlpatterns.append(path("module/<module:name>/preload/", tasks.preload, name="preload"))

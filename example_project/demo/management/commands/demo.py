@@ -10,6 +10,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
+import django
 from django.apps import apps
 from django.conf import settings
 from django.core.cache import cache
@@ -29,6 +30,8 @@ PORT_DEFAULT = 8000
 READY = "Serving at "
 START_TIMEOUT_S = 30.0
 WATCH_EVERY_S = 1.0
+WORKER_END_TIMEOUT_S = 2.0
+"""A task that takes longer is killed, and the next run's worker rescues it."""
 
 
 class Command(BaseCommand):
@@ -83,8 +86,22 @@ class Command(BaseCommand):
                 from demo.admin_access import prepare_admin
 
                 self.stdout.write(f"To log in to the admin, open http://{HOST}:{taken}{prepare_admin()} (works once)")
-            self.echo(f"{READY}http://{HOST}:{taken}/ (stop with Ctrl-C)")
-            server.serve_forever()
+            with self.task_worker():
+                self.echo(f"{READY}http://{HOST}:{taken}/ (stop with Ctrl-C)")
+                server.serve_forever()
+
+    @contextmanager
+    def task_worker(self) -> Iterator[None]:
+        """Run a worker for the site's background task, if this Django has tasks."""
+        if django.VERSION < (6, 0):
+            self.echo("The site runs without its background task, which needs Django 6, and so Python 3.12.")
+            yield
+            return
+        worker = Child("The worker", ["keyspace_worker"], {}, lambda line: self.echo(f"[worker] {line}"))
+        try:
+            yield
+        finally:
+            worker.end(WORKER_END_TIMEOUT_S)
 
     def serve_with_node(self, port: int) -> None:
         """Start a node, and the site in a process of its own that talks to it; end both in the end."""
