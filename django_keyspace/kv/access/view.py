@@ -212,10 +212,12 @@ class View:
         # An empty span needs a condition too, so it counts as one key.
         is_new = not self.has_seen(span.low)
         self._count_reads(sum(row.key not in self._stored for row in stored_rows) if stored_rows else is_new)
+        positions = self._overlapping(span)
+        if positions and any(row.key not in self._stored and self.has_seen(row.key) for row in stored_rows):
+            self.has_seen_changes = True  # a key has appeared in an earlier span
         for row in rows:
             self._keep(row)
         conditions[condition] = None
-        positions = self._overlapping(span)
         merged = [span, *self._spans[positions.start : positions.stop]]
         union = Span(min(part.low for part in merged), max(part.high for part in merged))
         self._spans[positions.start : positions.stop] = [union]
@@ -238,7 +240,7 @@ class View:
         return True
 
     def _keep(self, row: Row) -> None:
-        if self.has_seen(row.key) and self._stored.get(row.key) != row.stored:
+        if self._stored.get(row.key, row.stored) != row.stored:
             self.has_seen_changes = True
         self._stored[row.key] = row.stored
         self._add_own_key(row.key)

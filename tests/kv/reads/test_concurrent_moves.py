@@ -107,9 +107,9 @@ def test_a_slice_that_ends_among_equal_values(monkeypatch: pytest.MonkeyPatch) -
 
 
 def test_an_object_that_stops_matching_is_left_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    Mover.objects.create(city="a", score=0, seat=1)
+    # These are too many to come with the scan, so the records are read after their entries.
+    Mover.objects.bulk_create(Mover(city="a", score=0, seat=seat) for seat in range(3))
     Mover.objects.exists()
-    monkeypatch.setattr("django_keyspace.store.reads.scans.RECORD_BYTES_MAX", 0)  # the record is read after its entry
     between_calls(monkeypatch, Mover, lambda: Mover.objects.update(city="b"))
     assert not list(Mover.objects.filter(city="a").iterator())
 
