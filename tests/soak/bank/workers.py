@@ -150,7 +150,7 @@ def write_in_bulk(books: Books, worker_name: str) -> None:
     chance = random.Random(worker_name)
 
     def either_form(target: Any, method: str) -> Callable[..., Any]:
-        return getattr(target, method) if chance.random() < 0.5 else async_to_sync(getattr(target, f"a{method}"))
+        return getattr(target, method) if chance.random() < 0.5 else async_to_sync(getattr(target.all(), f"a{method}"))
 
     def update(name: str) -> None:
         with reported("update", name):
@@ -199,7 +199,7 @@ def audit(books: Books, worker_name: str) -> None:
 
     audits = [
         lambda: check_totals(accounts.aggregate(**totals)),
-        lambda: check_totals(async_to_sync(accounts.aaggregate)(**totals)),
+        lambda: check_totals(async_to_sync(accounts.all().aaggregate)(**totals)),
         lambda: check_totals(kv.atomic(accounts.aggregate)(**totals)),
         lambda: check_accounts(accounts.values_list(*_COLUMNS)),
         lambda: check_accounts(async_to_sync(list_async)()),
