@@ -54,6 +54,7 @@ _BACKLOG_S: Final = 0.5
 """Replies wait for checkpoints, so a single node paces its writers once a sync would take this long."""
 _CAPTURES_MAX: Final = 1000
 _OVERDUE_S: Final = 2.0
+_READER_CHECK_S: Final = 0.02
 _FILE_BYTES: Final = 4096
 """The room that is set aside for the checkpoint's file. btrfs overwrites only whole blocks in place."""
 
@@ -73,7 +74,7 @@ class _Snapshot(NamedTuple):
 
     Attributes:
         written_bytes: the stamp's total of bytes written up to it.
-        previous: what the checkpoint's file held before this commit was chosen.
+        previous: a checkpoint that the file held before this commit was chosen.
     """
 
     checkpoint: Checkpoint
@@ -123,6 +124,8 @@ class Checkpoints:
         self._own_checkpoint = (0, 0)
         self._last_covered_commit = (0, 0)  # the same two numbers for this process's last covered commit
         self._last_synced: _Snapshot | None = None  # threads that have waited for its sync share it
+        self._last_saved: Checkpoint | None = None
+        self._next_reader_check_s = 0.0
         self._pinned: tuple[int, int, int] | None = None
         self._has_started = False  # a stamp from before this process opened the store proves nothing
         self._last_seen_checkpoint: Checkpoint | None = None
@@ -390,7 +393,9 @@ class Checkpoints:
         except OSError as error:
             raise self._unwritable_file(error) from error
         self._record_sync_speed(snapshot.written_bytes - earlier_bytes, sync_s - latency_s)
-        self._environment.lmdb.reader_check()  # a killed writer leaves its pin behind
+        if began_s >= self._next_reader_check_s:
+            self._next_reader_check_s = began_s + _READER_CHECK_S
+            self._environment.lmdb.reader_check()  # a killed writer leaves its pin behind
         return True
 
     def _sync_last_commit(self) -> _Snapshot | None:
@@ -414,6 +419,7 @@ class Checkpoints:
 
     def _save(self, snapshot: _Snapshot) -> None:
         save_checkpoint(self._path, snapshot.checkpoint, snapshot.previous)
+        self._last_saved = snapshot.checkpoint
         # Another thread may have taken a later checkpoint meanwhile.
         self._own_checkpoint = max(self._own_checkpoint, (snapshot.checkpoint.transaction, snapshot.written_bytes))
 
@@ -437,7 +443,8 @@ class Checkpoints:
         Returns None if their commits kept interfering, or have outgrown this process's map. Its next transaction then
         enlarges the map.
         """
-        previous = read_checkpoint(self._path)
+        # Fast path: once this process has saved one, the file cannot be that of an earlier data file any more.
+        previous = self._last_saved or read_checkpoint(self._path)
         for _ in range(_CAPTURES_MAX):
             txn = None
             # A signal handler can raise at any line, so the cleanup is repeated in "except".

@@ -83,29 +83,30 @@ def save_checkpoint(path: str, checkpoint: Checkpoint, previous: Checkpoint | No
     Arguments:
         path: the file.
         checkpoint: a state that is synced.
-        previous: what the file held before that state was chosen. It may belong to an earlier data file, with any id.
+        previous: what the file held at some time before that state was chosen. It may belong to an earlier data file, with any id.
     Raises:
         OSError: the file could not be locked or written.
     """
     outer_file = _locking_files.pop(get_ident(), None)
     if outer_file is not None:
         outer_file.close()
-    is_saved = False
-    while not is_saved:
-        is_saved = _try_to_save(path, checkpoint, previous)
-    if previous is None:
-        # The file may be new, so its name must become durable too.
+    content = None
+    while content is None:
+        content = _try_to_save(path, checkpoint, previous)
+    # A file without a record may be new, so its name must become durable too.
+    if previous is None or len(content) < _CONTENT_BYTES or not any(content):
         sync_folder(os.path.dirname(path))
 
 
-def _try_to_save(path: str, checkpoint: Checkpoint, previous: Checkpoint | None) -> bool:
-    """Write and sync the record. Return False if a reentrant call has closed the file first."""
+def _try_to_save(path: str, checkpoint: Checkpoint, previous: Checkpoint | None) -> bytes | None:
+    """Write and sync the record, and return the former one. Return None if a reentrant call has closed the file first."""
     with _open_for_writing(path) as file:
         # Each step takes the file and not its descriptor, so that none can run once the file is closed.
         try:
             _locking_files[get_ident()] = file
             wait_for_lock(file)
-            current = _unpack(file.read(_CONTENT_BYTES))
+            content = file.read(_CONTENT_BYTES)
+            current = _unpack(content)
             is_superseded = current is not None and current != previous and current.transaction > checkpoint.transaction
             # A later checkpoint is written again. If its own sync has failed, the system counts it as written.
             record = _RECORD.pack(FORMAT, *(current if current and is_superseded else checkpoint))
@@ -118,10 +119,10 @@ def _try_to_save(path: str, checkpoint: Checkpoint, previous: Checkpoint | None)
             reraise_interrupt(error)
             if not file.closed:
                 raise
-            return False
+            return None
         finally:
             _locking_files.pop(get_ident(), None)
-    return True
+    return content
 
 
 def _open_for_writing(path: str) -> FileIO:
