@@ -24,7 +24,7 @@ import contextlib
 import logging
 import os
 import struct
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 import lmdb
@@ -337,10 +337,10 @@ class Checkpoints:
             if state.clean and state.keeps_records:
                 self.take()
 
-    def protect_commits(self) -> bool:
+    def protect_commits(self, on_data_synced: Callable[[], object] | None = None) -> bool:
         """Make sure that a power cut cannot undo the commits so far. Other threads may write meanwhile.
 
-        A durable write returns only after this.
+        A durable write returns only after this. For the argument, see :meth:`take`.
 
         Returns:
             False if that takes the writer lock: after a failed sync, or while no checkpoint covers the store.
@@ -358,35 +358,34 @@ class Checkpoints:
             return False
         if state.clean:
             self._folder.sync_state()  # the data is synced, but the thread that says so may not have finished
-        elif self._own_checkpoint[0] < last_commit and not self.take():
+        elif self._own_checkpoint[0] < last_commit and not self.take(on_data_synced):
             return False
         self._last_protected_commit = last_commit
         return True
 
-    def take(self) -> bool:
+    def take(self, on_data_synced: Callable[[], object] | None = None) -> bool:
         """Sync the store and make its last commit the checkpoint. Other threads and processes may write meanwhile.
 
+        Arguments:
+            on_data_synced: called between the two syncs, when another thread may begin the next checkpoint.
         Returns:
             False if the checkpoint stays where it was, as after a failed sync.
         Raises:
             lmdb.Error, StorageError: the disk has failed.
         """
-        if not self._is_single_node:
-            return self._take()
-        with self._environment.sync_turn():
-            if self.is_current() and not self.is_behind():
-                return True  # another thread has done it, or prepare() has
-            return self._take()
-
-    def _take(self) -> bool:
-        """Do the work of :meth:`take`: capture the last commit, sync the data, and only then save it as the checkpoint."""
+        if self._is_single_node and self.is_current() and not self.is_behind():
+            return True  # another thread has done it, or prepare() has
         _, earlier_bytes = self._own_checkpoint
+        if self._last_synced is not None:  # another thread may still be saving it
+            earlier_bytes = max(earlier_bytes, self._last_synced.written_bytes)
         try:
             began_s = steady_s()
             snapshot = self._sync_last_commit()
             sync_s = steady_s() - began_s
             if snapshot is None:
                 return False
+            if on_data_synced is not None:
+                on_data_synced()
             began_s = steady_s()
             self._save(snapshot)
             latency_s = steady_s() - began_s  # that was a sync of one block

@@ -83,7 +83,7 @@ def save_checkpoint(path: str, checkpoint: Checkpoint, previous: Checkpoint | No
     Arguments:
         path: the file.
         checkpoint: a state that is synced.
-        previous: what the file held at some time before that state was chosen. It may belong to an earlier data file, with any id.
+        previous: a content of the file from before that state was chosen. It may belong to an earlier data file, with any id.
     Raises:
         OSError: the file could not be locked or written.
     """

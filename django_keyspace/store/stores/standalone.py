@@ -790,11 +790,13 @@ class Store(WritableStore):
         meta = self.read_if_open("look for writes", lambda txn, environment: environment.read_meta(txn))
         return 0 if meta is None else int(meta.revision)
 
-    def protect_commits(self) -> None:
+    def protect_commits(self, on_data_synced: Callable[[], object] | None = None) -> None:
         """Return once a power cut cannot undo the commits so far. For a store with the durability ``interval``.
 
         Other threads and processes go on writing, unless a failed sync has to be repaired.
 
+        Arguments:
+            on_data_synced: may be called before the last sync, which the first sync of another call can overlap.
         Raises:
             StorageError, LockTimeout: the commits may not be on the disk.
         """
@@ -803,7 +805,8 @@ class Store(WritableStore):
             # The environment is None if another thread has closed the store again.
             with self._inside("checkpoint") as environment:
                 try:
-                    if environment is not None and with_short_interval(environment.checkpoints.protect_commits):
+                    checkpoints = environment and environment.checkpoints
+                    if checkpoints and with_short_interval(checkpoints.protect_commits, on_data_synced):
                         return
                 except lmdb.Error as error:  # the usual message would say that nothing was written
                     if environment is not self.handle.current:

@@ -56,3 +56,32 @@ def test_a_failed_sync_fails_no_paced_write() -> None:
     pacing = Pacing()
     pacing.end_sync(StorageError("The disk has failed."))
     assert pacing.released == [None]
+
+
+def test_the_next_sync_begins_once_the_data_is_synced_and_replies_keep_their_order() -> None:
+    store = mock.Mock(**{"is_ahead_of_disk.return_value": False})
+    scheduler = mock.Mock()
+    scheduler.call_soon.side_effect = scheduler.call_threadsafe.side_effect = lambda call, *arguments: call(*arguments)
+    replies = SyncedReplies(store, scheduler, "auto", "auto")
+    released: list[tuple[str, bool]] = []
+
+    def hold(name: str) -> None:
+        replies.hold_for_sync(lambda error: released.append((name, error is None)))
+
+    def sync_data(number: int) -> None:
+        _, work, _ = scheduler.in_thread.call_args_list[number].args
+        store.protect_commits.side_effect = lambda on_data_synced: on_data_synced()
+        work()
+
+    hold("first")
+    hold("second")
+    assert scheduler.in_thread.call_count == 1
+    sync_data(0)
+    hold("third")
+    sync_data(1)
+    (_, _, end_first), (_, _, end_second) = (call.args for call in scheduler.in_thread.call_args_list)
+    end_second(None)
+    assert released == []
+    end_first(StorageError("The disk has failed."))
+    assert released == [("first", False), ("second", True)]
+    assert scheduler.in_thread.call_count == 3
