@@ -350,6 +350,9 @@ class Checkpoints:
         last_commit = self._last_commit()
         if last_commit == self._last_protected_commit:
             return True
+        # Fast path: this process has covered the last commit, so it knows the state without reading the file.
+        if self._own_checkpoint[0] < last_commit == self._last_covered_commit[0]:
+            return self.take(on_data_synced)
         state = self._folder.refresh()
         if not state.keeps_records:
             return True  # a power cut empties a pure cache, so a sync would save nothing
