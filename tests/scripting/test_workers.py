@@ -187,6 +187,23 @@ def test_a_forked_child_has_workers_of_its_own(store_folder: Path) -> None:
     assert output.splitlines()[1] == "0 True 3"
 
 
+UWSGI_MASTER = """
+import asyncio, threading, types
+from django_keyspace.client.embedded import EmbeddedEngine
+engine = EmbeddedEngine(open_store(sys.argv[1]))
+call = script_call(0, "f", sources=[("t.lua", "function f() return 7 end")], time_ms=60_000)
+for worker_id in (0, 1):
+    sys.modules["uwsgi"] = types.SimpleNamespace(worker_id=lambda: worker_id, masterpid=os.getpid)
+    result = script_result(asyncio.run(engine.aexecute(*call)))
+    print(result, any(thread.name.startswith("keyspace-script") for thread in threading.enumerate()))
+"""
+
+
+def test_an_async_script_starts_no_thread_before_uwsgi_forks(store_folder: Path) -> None:
+    output, _ = other_process(store_folder, UWSGI_MASTER).communicate(timeout=100)
+    assert output.splitlines()[1:] == ["7 False", "7 True"]
+
+
 def test_workers_end_with_their_process(store_folder: Path) -> None:
     process = other_process(store_folder, "")
     output, _ = process.communicate(timeout=100)
