@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from django_keyspace.exceptions import NotSupported
 from django_keyspace.kv.access.announced_writes import AnnouncedWrite
 from django_keyspace.kv.access.base import Access
+from django_keyspace.kv.access.field_trackers import TrackedAnnouncement
 from django_keyspace.kv.access.storage import Storage
 from django_keyspace.kv.access.transaction import Transaction
 from django_keyspace.operations.steps import Steps
@@ -55,7 +56,8 @@ class TransactionAccess(Access):
 
     def write_and_announce(self, announced_write: AnnouncedWrite) -> Steps[bool]:
         result = yield from announced_write.write
-        self.transaction.append(self.transaction.announcements, announced_write)
+        announcement = TrackedAnnouncement(announced_write) if self.storage.meta.calls_save_base else announced_write
+        self.transaction.append(self.transaction.announcements, announcement)
         return result
 
     def expect_absent(self, key: bytes) -> None:

@@ -45,6 +45,43 @@ def test_a_save_resets_the_saved_fields_after_its_signals(worker: Any, is_async:
     assert type(worker).objects.values_list("age", "rank").get() == (2, 2)
 
 
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_receiver_that_follows_a_commit_sees_what_its_save_has_changed(worker: Any, is_async: bool) -> None:
+    seen_by_receiver = []
+
+    def receiver(instance: Any, **kwargs: object) -> None:
+        seen_by_receiver.append(instance.tracker.changed())
+
+    def save_twice() -> None:
+        with kv.atomic():
+            worker.save()
+            assert worker.tracker.changed() == {}
+            worker.save()
+
+    async def asave_twice() -> None:
+        async with kv.atomic():
+            await worker.asave()
+            assert worker.tracker.changed() == {}
+            await worker.asave()
+
+    post_save.connect(receiver, type(worker))
+    (async_to_sync(asave_twice) if is_async else save_twice)()
+    assert seen_by_receiver == [{"age": 1, "rank": 1}, {}]
+    assert worker.tracker.changed() == {}
+
+
+def test_a_receiver_that_follows_a_commit_can_save_again(worker: Any) -> None:
+    def promote(instance: Any, **kwargs: object) -> None:
+        if instance.rank == 2:
+            instance.rank = 3
+            instance.save(update_fields=["rank"])
+
+    post_save.connect(promote, type(worker))
+    with kv.atomic():
+        worker.save()
+    assert (worker.tracker.previous("rank"), worker.tracker.changed()) == (3, {})
+
+
 def test_an_async_save_stays_inside_its_transaction(worker: Any) -> None:
     async def save_and_fail() -> None:
         async with kv.atomic():
