@@ -14,7 +14,7 @@ schema      ``m`` P 0                                         msgpack: which ind
 layout      ``m`` P 0 ``layout``                              msgpack: the definitions that key and indexes were built by
 fields      ``m`` P 0 ``fields``                              msgpack: the fields that all objects last fitted
 rules       ``m`` P 0 ``rules``                               msgpack: whether custom fields are converted (``field_rules.py``)
-placed      ``m`` P 0 ``placed:`` ``Meta.using``              empty: ``using()`` wrote the first object to this other alias
+placed      ``m`` P 0 ``placed:`` ``Meta.using``              msgpack: ``using()`` wrote the first object to this other alias
 turn        ``m`` P 0 ``turn``, perhaps a key's checksum      the writer that goes next; expires (``turns.py``)
 ==========  ================================================  ========================================================
 

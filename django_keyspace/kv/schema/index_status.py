@@ -36,6 +36,7 @@ from django_keyspace.store.records.record import payload_of, unchanged
 READY: Final = "ready"
 BUILDING: Final = "building"
 LAYOUT_FORMAT: Final = 1
+PLACED_FORMAT: Final = 1
 TRUSTED_S: Final = 1.0
 """A reader rereads the records after this time."""
 
@@ -261,7 +262,8 @@ class Schema:
         pairs = [(key, (RECORD_TAG, 0, payload)) for key, payload in zip(self._record_keys, payloads, strict=True)]
         meta = self._committed.meta
         if not any(records) and self._codec.alias != meta.using:
-            pairs.append((placed_key(meta.schema_key, meta.using), (RECORD_TAG, 0, b"")))
+            note = msgpack.packb({"format": PLACED_FORMAT})
+            pairs.append((placed_key(meta.schema_key, meta.using), (RECORD_TAG, 0, note)))
         done, _ = yield from ops.atomic(conditions, [("set_many", database, pairs, None)])
         self.forget()
         return bool(done)

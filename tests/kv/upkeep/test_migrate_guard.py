@@ -11,6 +11,10 @@ from django.db import models as f
 
 from django_keyspace import kv
 from django_keyspace.kv import registry
+from django_keyspace.kv.access.storage import storage_of
+from django_keyspace.kv.codec.codec import RECORD_TAG
+from django_keyspace.kv.schema.index_status import PLACED_FORMAT
+from django_keyspace.store.records.record import payload_of
 from tests.kv.changed_classes import alone as alone
 from tests.kv.changed_classes import define, run
 
@@ -131,6 +135,25 @@ def test_a_model_that_is_used_only_through_using_has_not_moved(settings: Any, tm
     migrate()
     define({"using": "east"})
     assert "Meta.using = 'west'" in refusal()
+
+
+PLACED_KEY = b"mchanged.item\0placed:default"
+PLACED_SAMPLES = {1: b"\x81\xa6format\x01"}
+"""The payload of each format. These bytes are in stores, so they must never change."""
+
+
+def test_the_stored_note_of_a_placed_model(settings: Any, tmp_path: Path) -> None:
+    settings.CACHES = settings.CACHES | {"west": settings.CACHES["default"] | {"LOCATION": str(tmp_path / "west")}}
+    model = define()
+    model.objects.using("west").create()
+    storage = storage_of(model, "west")
+    record = storage._send_operation("get", storage.database, PLACED_KEY)
+    assert payload_of(record) == PLACED_SAMPLES[PLACED_FORMAT]
+    storage._send_operation("delete", storage.database, PLACED_KEY)
+    assert "Meta.using = 'west'" in refusal()  # as for the objects of 0.19.0
+    for payload in PLACED_SAMPLES.values():
+        storage._send_operation("set_many", storage.database, [(PLACED_KEY, (RECORD_TAG, 0, payload))], None)
+        migrate()
 
 
 def test_the_copy_that_a_moved_model_has_left_belongs_to_no_other(settings: Any, tmp_path: Path) -> None:
