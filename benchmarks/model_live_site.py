@@ -116,8 +116,9 @@ def make_tickets(base: Any, number: int) -> Any:
         model(owner=n % 200, team=max(10 - 100 * n // number, 0), status=status, created=FIRST_DAY + SPAN * n / number)
         for n, status in enumerate(statuses)
     )
+    in_batches = getattr(model.objects, "in_batches", model.objects.all)  # the ORM has no such method
     while part := list(itertools.islice(tickets, 5_000)):
-        model.objects.in_batches().bulk_create(part)
+        in_batches().bulk_create(part)
     return model.objects
 
 

@@ -121,8 +121,9 @@ def make_players(base: Any, alias: str) -> Any:
 def fill(players: Any, number: int, first: int | None = None) -> None:
     """Store so many players, or the first of them again. Three share a score, and ten a team."""
     ids = range(1, min(first or number, number) + 1)
+    in_batches = getattr(players, "in_batches", players.all)  # the ORM has no such method
     for start in range(0, len(ids), 10_000):
-        players.in_batches().bulk_create(
+        in_batches().bulk_create(
             (
                 players.model(id=n, name=f"p{n}", score=n * 7919 % number // 3, team=n // 10, active=n % 4 > 0)
                 for n in ids[start : start + 10_000]
