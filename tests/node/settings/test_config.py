@@ -18,6 +18,7 @@ from django.core.management import CommandError, call_command
 from django.test import override_settings
 
 from django_keyspace.exceptions import ConfigurationError, ForeignStore, StorageError
+from django_keyspace.management.commands import keyspace_node
 from django_keyspace.node.__main__ import main
 from django_keyspace.node.log_format import JsonFormatter
 from django_keyspace.node.security.tls import ServerTls
@@ -138,6 +139,14 @@ def test_management_command_takes_defaults_from_the_settings() -> None:
     with pytest.raises(CommandError, match="needs --id") as caught:
         call_command("keyspace_node", "--data", "x")
     assert caught.value.returncode == 2
+
+
+def test_a_removed_node_setting_ends_the_command_with_the_code_that_stops_restarts(settings, capsys) -> None:
+    settings.KEYSPACE = {"NODE": {"ID": "n1", "DATA": "x", "LEASE_DRIFT_MAX": 0.1}}
+    with pytest.raises(SystemExit) as caught:
+        keyspace_node.Command().run_from_argv(["manage.py", "keyspace_node"])
+    assert caught.value.code == 2
+    assert 'settings.KEYSPACE["NODE"]: The setting LEASE_DRIFT_MAX was removed' in capsys.readouterr().err
 
 
 # --- The data folder
