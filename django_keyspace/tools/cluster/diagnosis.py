@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, cast
 
-from django_keyspace.exceptions import KeyspaceError
+from django_keyspace.exceptions import AuthenticationFailed, KeyspaceError, ProtocolError
 from django_keyspace.operations.node_status import MemberStatus, NodeStatus, StoreSummary
 from django_keyspace.protocol.addresses import Endpoint
 from django_keyspace.tools.output.tables import counted, size
@@ -147,6 +147,11 @@ def why_no_leader(answers: Answers) -> list[str]:
         # Each error would advise starting its node, which the sentence below does once for all.
         sentences += map(without_start_advice, _describe_errors(answers.answers))
         shortfall = majority - len(answering)
+        # A voter that refuses this command's release or secret is running, and may well have a leader.
+        voter_errors = [answer.error for answer in answers.answers if answer.member_id in voter_ids]
+        refusal_count = sum(isinstance(error, ProtocolError | AuthenticationFailed) for error in voter_errors)
+        if refusal_count >= shortfall:
+            return sentences
         sentences.append(
             f"Start {shortfall} more of {names}, with their data. If a majority is permanently lost, keyspace_recover "
             "creates a new cluster from one node's data."

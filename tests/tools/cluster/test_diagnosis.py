@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from django_keyspace.exceptions import ProtocolError
 from django_keyspace.tools.cluster.diagnosis import lag_of, warnings_of, why_no_leader
 from tests.management.fakes import alone, answers_of, member, status
 
@@ -45,6 +46,14 @@ def test_a_minority_answers() -> None:
     assert "n2: Nobody is there." in reasons and "n3: Nobody is there." in reasons
     assert reasons[-1].startswith("Start 1 more of n2 (127.0.0.1:7002), n3 (127.0.0.1:7003), with their data.")
     assert "keyspace_recover" in reasons[-1]
+
+
+def test_voters_that_refuse_the_connection_need_neither_a_start_nor_a_recovery() -> None:
+    answers = answers_of(leaderless("n1"), "n2", "n3")
+    answers.answers[1].error = ProtocolError("Upgrade all sites and nodes first.")
+    reasons = why_no_leader(answers)
+    assert "n2: Upgrade all sites and nodes first." in reasons
+    assert not any("Start" in reason or "keyspace_recover" in reason for reason in reasons)
 
 
 def test_a_majority_that_cannot_reach_each_other() -> None:
