@@ -21,7 +21,8 @@ from django_keyspace.kv.access.storage import Storage
 from django_keyspace.kv.access.store_access import StoreAccess
 from django_keyspace.kv.codec.codec import make_record
 from django_keyspace.kv.records import Data
-from django_keyspace.kv.writes.indexed_writes import DELETE, Write, Writer
+from django_keyspace.kv.writes.indexed_writes import Writer
+from django_keyspace.kv.writes.write_plans import DELETE, Write
 from django_keyspace.task_backend.errors import WorkerLost, with_error
 from django_keyspace.task_backend.models import FAILED, READY, RUNNING, StoredTask, microseconds, now_us
 from django_keyspace.task_backend.options import Options

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 from django_keyspace.kv.access.announced_writes import AnnouncedWrite
 from django_keyspace.kv.access.storage import Storage
+from django_keyspace.kv.records import Data
 from django_keyspace.operations.steps import Steps
 
 if TYPE_CHECKING:
@@ -18,7 +19,8 @@ class Access(ABC):
     """The objects of one model, as one call sees them.
 
     Attributes:
-        is_direct: whether the caller sees just what is committed. Only then may a fast path talk to the store itself.
+        is_direct: whether the caller sees just what is committed. Only then may a fast path talk to the store itself,
+            and only then is each write a commit of its own, with a limited size.
     """
 
     __slots__ = ("storage",)
@@ -48,15 +50,15 @@ class Access(ABC):
 
     @abstractmethod
     def record_to_edit(self, key: bytes) -> Steps[bytes | None]:
-        """Return the record that a ``Writer`` should assume for an object."""
+        """Return the record that a ``Writer`` should assume for an object. It is only a guess, which the writer checks."""
 
     @abstractmethod
     def write_and_announce(self, announced_write: AnnouncedWrite) -> Steps[bool]:
         """Run a write, and see to it that its signal follows the commit. Returns the write's result."""
 
     @abstractmethod
-    def expect_absent(self, key: bytes) -> None:
-        """Note that a key of the store is almost certainly free, such as that of a new automatic id."""
+    def expect_absent(self, data: Data) -> None:
+        """Note that the key of a new object is almost certainly free, because it has an automatic id."""
 
     @abstractmethod
     def note_write(self) -> None:

@@ -1,7 +1,10 @@
-"""Chooses between the store and an open transaction. No other reader or writer asks whether a block is open.
+"""Chooses between the store and an open transaction. No reader or writer looks for an open block itself.
 
 A call on a model or a query set gets an :class:`Access` from :func:`access_to` when it begins, and passes that on. So all
 of a call belongs to the block, or none of it.
+
+Queries and writes work differently in a transaction, and their code is in higher layers. So ``open_cursor()`` and
+``Writer.run()`` each branch once on the kind of access. Other code may only use ``is_direct``, for a fast path or a limit.
 """
 
 from __future__ import annotations

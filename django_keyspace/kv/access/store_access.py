@@ -12,6 +12,7 @@ from django_keyspace.kv.access.announced_writes import AnnouncedWrite
 from django_keyspace.kv.access.base import Access
 from django_keyspace.kv.access.rollbacks import warn_on_rollback
 from django_keyspace.kv.access.storage import Storage
+from django_keyspace.kv.records import Data
 from django_keyspace.operations import ops
 from django_keyspace.operations.steps import Steps
 
@@ -51,7 +52,7 @@ class StoreAccess(Access):
         result: bool = yield CallMethod(announced_write, "run", {})
         return result
 
-    def expect_absent(self, key: bytes) -> None:
+    def expect_absent(self, data: Data) -> None:
         """The write assumes that in any case."""
 
     def note_write(self) -> None:

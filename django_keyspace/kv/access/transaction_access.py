@@ -11,6 +11,7 @@ from django_keyspace.kv.access.base import Access
 from django_keyspace.kv.access.field_trackers import TrackedAnnouncement
 from django_keyspace.kv.access.storage import Storage
 from django_keyspace.kv.access.transaction import Transaction
+from django_keyspace.kv.records import Data
 from django_keyspace.operations.steps import Steps
 
 if TYPE_CHECKING:
@@ -60,8 +61,10 @@ class TransactionAccess(Access):
         self.transaction.append(self.transaction.announcements, announcement)
         return result
 
-    def expect_absent(self, key: bytes) -> None:
+    def expect_absent(self, data: Data) -> None:
         transaction = self.transaction
+        meta = self.storage.meta
+        key = meta.record_key(meta.key_of(data))
         with transaction.lock:
             # Fast path: this saves a read. If it is wrong, the commit fails, and the next attempt reads the key.
             if transaction.may_guess and not transaction.view.has_seen(key):

@@ -24,10 +24,11 @@ from django_keyspace.kv.records import Data, Found
 from django_keyspace.kv.writes import commit_size
 from django_keyspace.kv.writes.changes import checked_changes
 from django_keyspace.kv.writes.ids import give_ids
-from django_keyspace.kv.writes.indexed_writes import DELETE, Write, Writer, enforce_checks
+from django_keyspace.kv.writes.indexed_writes import Writer
 from django_keyspace.kv.writes.object_updates import note_change
 from django_keyspace.kv.writes.saves import insert
 from django_keyspace.kv.writes.turns import FEW_OBJECTS, TURN_S_MAX, Turns, model_turn
+from django_keyspace.kv.writes.write_plans import DELETE, Write, enforce_checks
 from django_keyspace.operations.steps import Steps
 
 if TYPE_CHECKING:

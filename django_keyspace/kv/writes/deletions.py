@@ -19,10 +19,11 @@ from django_keyspace.kv.records import Found
 from django_keyspace.kv.schema.index_status import IndexState
 from django_keyspace.kv.writes import commit_size
 from django_keyspace.kv.writes.bulk_writes import change_found
-from django_keyspace.kv.writes.indexed_writes import DELETE, Writer, note_write, partial_write, stored_entries
+from django_keyspace.kv.writes.indexed_writes import Writer, note_write, partial_write
 from django_keyspace.kv.writes.invalidation import is_watched, with_invalidation
 from django_keyspace.kv.writes.object_updates import note_deletion
 from django_keyspace.kv.writes.turns import Turns, turns_to_respect
+from django_keyspace.kv.writes.write_plans import DELETE, stored_entries
 from django_keyspace.operations import Call
 from django_keyspace.operations.partial_writes import PartialWrite
 from django_keyspace.operations.steps import Steps

@@ -12,8 +12,8 @@ from django_keyspace.kv.access.base import Access
 from django_keyspace.kv.access.storage import Storage
 from django_keyspace.kv.codec.codec import make_record
 from django_keyspace.kv.records import Data
-from django_keyspace.kv.writes.indexed_writes import Write
 from django_keyspace.kv.writes.partial_saves import ASSIGNED, PARTIAL_SAVE, assign_unnoticed
+from django_keyspace.kv.writes.write_plans import Write
 from django_keyspace.store.records.record import payload_of
 
 if TYPE_CHECKING:

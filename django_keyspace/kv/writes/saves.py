@@ -22,10 +22,11 @@ from django_keyspace.kv.records import Data
 from django_keyspace.kv.writes.changes import checked_changes
 from django_keyspace.kv.writes.conflicts import conflict_error, duplicate_error
 from django_keyspace.kv.writes.ids import give_ids
-from django_keyspace.kv.writes.indexed_writes import DELETE, Write, Writer
+from django_keyspace.kv.writes.indexed_writes import Writer
 from django_keyspace.kv.writes.object_updates import assign_stored_values, note_change, note_deletion, note_record
 from django_keyspace.kv.writes.partial_saves import PARTIAL_SAVE, classify_fields, parts_of_written
 from django_keyspace.kv.writes.turns import Turns
+from django_keyspace.kv.writes.write_plans import DELETE, Write
 from django_keyspace.operations.steps import Steps
 
 if TYPE_CHECKING:
@@ -72,8 +73,7 @@ def save(
                 raise conflict_error(access, obj, None, NotUpdated)
         elif force and obj._is_pk_set():
             created = yield from _overwrite(access, obj, timeout, raw)
-        # There is a key only if the object was read from this alias, and its key fields have not been changed
-        # since.
+        # There is a key only if the object was read from this alias, and its key fields are unchanged.
         elif not insert and (key := storage.codec.key_as_read(obj)):
             yield from _update(access, obj, key, timeout)
         else:
@@ -94,8 +94,8 @@ def _create(access: Access, obj: Model, timeout: object, raw: bool) -> Steps[Non
     data_with_id = data.copy()
     yield from give_ids(storage, [data_with_id])
     auto_field = storage.meta.auto_field
-    if not access.is_direct and auto_field is not None and data[auto_field.name] is None:
-        access.expect_absent(storage.meta.record_key(storage.meta.key_of(data_with_id)))
+    if auto_field is not None and data[auto_field.name] is None:
+        access.expect_absent(data_with_id)
     try:
         yield from insert(access, [(obj, data_with_id)], timeout)
     except DuplicateValue as error:
@@ -116,7 +116,7 @@ def insert(
 ) -> Steps[None]:
     """Store new objects, each with its data. Raises DuplicateValue if a key or a unique value is taken.
 
-    The data must have its automatic id already, from :meth:`give_ids`. The object gets that id once it is stored.
+    The data must have its automatic id already, from :func:`give_ids`. The object gets that id once it is stored.
     See :class:`Writer` for ``part_size`` and ``turns``.
     """
     storage = access.storage
