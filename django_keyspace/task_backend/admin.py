@@ -15,6 +15,7 @@ from django_keyspace.kv.admin import ModelAdmin
 from django_keyspace.task_backend.backend import keyspace_backend
 from django_keyspace.task_backend.models import FAILED, StoredTask
 from django_keyspace.task_backend.transitions import Revival, write
+from django_keyspace.task_entries import named_aliases
 
 _FIELDS: Final = (
     *("id", "path", "status", "args", "kwargs", "return_value", "tracebacks", "attempts"),
@@ -48,7 +49,8 @@ class StoredTaskAdmin(ModelAdmin):
     def retry(self, request: HttpRequest, queryset: Any) -> None:
         """Grant each selected task that has failed one more attempt."""
         retried_count = 0
-        for task in queryset.filter(status=FAILED):
+        # No worker would run the tasks of an entry that the settings no longer have.
+        for task in queryset.filter(status=FAILED, backend__in=list(named_aliases())):
             options = keyspace_backend(task.backend)._options
             revival = Revival(task.key_bytes(), task._state.record)
             write(storage_of(StoredTask, options.alias), options, [revival])

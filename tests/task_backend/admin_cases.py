@@ -48,6 +48,11 @@ class AdminTests(TestCase):
             (self.failed.id, "FAILED", 2)
         ]
 
+    def test_a_task_of_a_removed_entry_is_not_retried(self) -> None:
+        self.log_in("change")
+        stored_tasks().update(backend="removed")
+        assert "0 failed tasks will run again." in self.retry_all()
+
     def test_tasks_can_be_deleted_but_not_added_or_edited(self) -> None:
         self.client.force_login(User.objects.create(username="root", is_staff=True, is_superuser=True))
         assert self.client.get(f"{LIST}add/").status_code == 403

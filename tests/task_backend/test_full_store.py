@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import os
 from typing import Any
 
 import pytest
 
 pytest.importorskip("django.tasks")
 
+
+from django.core.cache import caches
 
 from django_keyspace.exceptions import NoSpace
 from django_keyspace.task_backend import run_tasks
@@ -61,6 +64,14 @@ def test_the_oldest_successful_results_give_way_and_failures_stay(shop: Any) -> 
     assert room.make()
     assert set(stored_tasks().values_list("id", flat=True)) == {failed.id, *(result.id for result in results[:8])}
     assert (room.make(), room.make()) == (True, False)
+
+
+def test_a_large_task_can_be_claimed_after_other_data_has_filled_the_store(site: Site, shop: Any) -> None:
+    shop.note.enqueue("large", padding="x" * 250_000)
+    with pytest.raises(NoSpace):
+        for number in range(1000):
+            caches["records"].set(f"filler{number}", os.urandom(10_000))
+    assert [result.status for result in run_tasks()] == ["SUCCESSFUL"]
 
 
 def test_a_running_task_can_enqueue_its_successor(site: Site, shop: Any) -> None:
