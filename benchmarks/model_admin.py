@@ -38,8 +38,9 @@ def make_visitors(base: Any, alias: str, number: int) -> Any:
         with connections[alias].schema_editor() as editor:
             editor.create_model(model)
     visitors = model.objects.db_manager(alias)
+    in_batches = getattr(visitors, "in_batches", visitors.all)  # the ORM has no such method
     for start in range(0, number, 10_000):
-        visitors.in_batches().bulk_create(_visitor(model, n) for n in range(start, min(start + 10_000, number)))
+        in_batches().bulk_create(_visitor(model, n) for n in range(start, min(start + 10_000, number)))
     options = {
         "search_fields": ["name", "email"],
         "list_filter": ["city", "active"],
