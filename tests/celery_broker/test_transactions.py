@@ -68,6 +68,24 @@ def test_a_retry_sends_one_job(app, using):
     assert (tickets.count(), waiting(app)) == (2, 1)
 
 
+@either_alias
+@pytest.mark.parametrize("handover", ["retry", "replace"])
+def test_a_job_that_ends_its_block_by_handing_over_is_not_lost(app, using, handover):
+    total = app.tasks["total"]
+
+    @app.task(name="sell", bind=True, shared=False)
+    @kv.atomic(using)
+    def sell(self):
+        Ticket.objects.using(using).create(pk=1)
+        total.delay([1])
+        if handover == "retry":
+            raise self.retry(countdown=0)
+        return self.replace(celery.group([total.s([2])], app=app))
+
+    trace(sell)
+    assert (Ticket.objects.using(using).count(), waiting(app)) == (0, 1)
+
+
 def test_a_job_is_part_of_the_commit(app):
     seen = []
     with kv.atomic("jobs"):
