@@ -24,7 +24,7 @@ from django_keyspace.backend.direct_writes import (
     require_inherited_commit,
 )
 from django_keyspace.backend.sync_async.shielding import call_in_thread, run_to_completion
-from django_keyspace.exceptions import InvalidArgument, NotSupported, UnknownOutcome
+from django_keyspace.exceptions import InvalidArgument, NotSupported, TransportError, UnknownOutcome
 from django_keyspace.kv.access.rollbacks import refuse_broken_transaction, warn_on_rollback
 from django_keyspace.kv.access.transaction import Transaction, open_transaction
 from django_keyspace.kv.errors import CheckViolation, Conflict, ConstraintViolation, DuplicateValue
@@ -64,7 +64,7 @@ class _Outermost:
         self.keys = KeyCalls(cache, self.transaction)
         self.commit = Commit(cache, self.transaction, retries.turns if retries else None)
         self._cache = cache
-        self._is_repeated = retries is not None
+        self._retries = retries
         self._for_cache = BlockForCache(self.transaction, self.keys)
 
     def __enter__(self) -> Atomic:
@@ -85,8 +85,13 @@ class _Outermost:
         """Return whether a block that has raised an error should raise Conflict instead, if its reads are outdated."""
         if isinstance(error, _INTEGRITY_ERRORS):
             return True
+        if self._retries is None or not isinstance(error, Exception) or isinstance(error, TransportError):
+            return False
         # Two queries have disagreed, as when get() misses what exists() has found. Another run will not fail like that.
-        return self._is_repeated and self.transaction.view.has_seen_changes and isinstance(error, Exception)
+        if self.transaction.view.has_seen_changes:
+            return True
+        # A rival may have committed between two reads: its order was not there yet, but the stock was already gone.
+        return self.commit.has_several_reads and self._retries.doubts_error()
 
     def __exit__(self, kind: type[BaseException] | None, error: Any, traceback: Any) -> None:
         self._close()

@@ -1,18 +1,21 @@
 """Sends a transaction as one ``atomic`` operation.
 
-Its conditions are those of the written models' schemas, then what the block has read, then the block's conditions on
-keys, and last that no other writer has the turn. Its calls are those on keys, then the last state of each record and index
+Its conditions are those of the written models' schemas, then the objects that the block has read, its conditions on keys,
+the keys that it has read, and last that no other writer has the turn. Only the first failure is reported, so a key that was
+both read and required raises ``ConditionFailed``. Its calls are those on keys, then the last state of each record and index
 entry.
 """
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterable
 from typing import Any
 
 from django_keyspace._utils.quoting import shown
 from django_keyspace.backend.cache import KeyspaceCache
 from django_keyspace.backend.sync_async.effects import EffectRunner
+from django_keyspace.exceptions import TransportError, UnknownOutcome
 from django_keyspace.kv.access.transaction import Transaction, planned_schema
 from django_keyspace.kv.access.view import Condition
 from django_keyspace.kv.attempts import limited_attempts
@@ -74,8 +77,8 @@ class Commit(EffectRunner):
         for _ in limited_attempts(self._cache._alias_state.config.timeout_ms, "the definition of a model"):
             schemas = transaction.schemas.values()
             schema_conditions = [condition for schema in schemas for condition in schema.state.conditions]
-            read_conditions = self._read_conditions()
-            conditions = [*schema_conditions, *read_conditions, *key_conditions]
+            on_objects = [*schema_conditions, *self._object_read_conditions()]
+            conditions = [*on_objects, *key_conditions, *self._key_read_conditions()]
             turn_conditions = self._turns.conditions(turn_keys)
             calls = [*key_calls, *object_calls, *self._turns.release_calls(), read_back]
             is_applied, result = yield from ops.atomic([*conditions, *turn_conditions], calls)
@@ -94,19 +97,25 @@ class Commit(EffectRunner):
             self._turns.note_released()
             self._replace_pending_records(dict(zip(sample_keys, result[-1], strict=True)))
             return True, result[: len(key_calls)]
-        position = result - len(schema_conditions)
-        if position >= len(read_conditions):
-            return False, position - len(read_conditions)
-        raise self._outdated_read(read_conditions[position])
+        position = result - len(on_objects)
+        if 0 <= position < len(key_conditions):
+            return False, position
+        raise self._outdated_read(conditions[result])
+
+    @property
+    def has_several_reads(self) -> bool:
+        """Whether the block has read more than one key or range, and may so have seen different moments."""
+        return len(self._read_conditions()) > 1
 
     def verify_reads(self) -> Steps[None]:
-        """Raise Conflict if something that the block has read has changed. Writes nothing."""
-        while read_conditions := self._read_conditions():
-            are_current, position = yield from ops.atomic(read_conditions, [])
-            if are_current:
-                return
-            if not (yield from self._renew(read_conditions[position])):
-                raise self._outdated_read(read_conditions[position])
+        """Raise Conflict if something that a failed block has read has changed. Writes nothing."""
+        with contextlib.suppress(TransportError, UnknownOutcome):  # an outage must not replace the block's own error
+            while read_conditions := self._read_conditions():
+                are_current, position = yield from ops.atomic(read_conditions, [])
+                if are_current:
+                    return
+                if not (yield from self._renew(read_conditions[position])):
+                    raise self._outdated_read(read_conditions[position])
 
     def _renew(self, failed_condition: tuple[int, Any]) -> Steps[bool]:
         """Replace a condition if it belongs to a count whose answer is still right. Returns whether it did."""
@@ -115,10 +124,14 @@ class Commit(EffectRunner):
         return database == view.database and (yield from view.renew(condition))
 
     def _read_conditions(self) -> list[tuple[int, Condition]]:
+        return self._object_read_conditions() + self._key_read_conditions()
+
+    def _object_read_conditions(self) -> list[tuple[int, Condition]]:
         view = self._transaction.view
-        on_objects = [(view.database, condition) for condition in view.all_conditions()]
-        on_keys = [(self._cache._database, condition) for condition in self._transaction.key_conditions]
-        return on_objects + on_keys
+        return [(view.database, condition) for condition in view.all_conditions()]
+
+    def _key_read_conditions(self) -> list[tuple[int, Condition]]:
+        return [(self._cache._database, condition) for condition in self._transaction.key_conditions]
 
     def _outdated_read(self, failed_condition: tuple[int, Condition]) -> Conflict:
         database, (kind, key, *_) = failed_condition

@@ -43,6 +43,7 @@ class Retries(EffectRunner):
             alias_state.config.timeout_ms, "the data of a kv.atomic() block", lambda: turns.queued_s
         )
         self._losses = 0
+        self._has_doubted_error = False
         self._began_s = 0.0
         self._send_operation = alias_state.safe_engine.execute
         self._asend_operation = alias_state.safe_engine.aexecute
@@ -51,6 +52,12 @@ class Retries(EffectRunner):
     def has_lost(self) -> bool:
         """Whether an attempt has ended in a conflict."""
         return self._losses > 0
+
+    def doubts_error(self) -> bool:
+        """Return True for the function's first error. A second one is its own, and must not end as a Conflict."""
+        is_first = not self._has_doubted_error
+        self._has_doubted_error = True
+        return is_first
 
     def begin_attempt(self) -> None:
         """Raise Conflict if the attempts are used up."""

@@ -185,6 +185,47 @@ def test_a_function_that_fails_after_it_has_seen_a_change_runs_again() -> None:
     assert price_of_bobs_ticket() is None
 
 
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_duplicate_request_is_not_refused_for_the_stock_that_its_twin_has_taken(is_async: bool) -> None:
+    stocks: Any = Stock.objects
+    stocks.create(pk=1)
+
+    def buy() -> str:
+        if tickets.filter(buyer="eve").exists():
+            return "bought before"
+        if rivals:
+            outside(rivals.pop())
+        stock = stocks.get(pk=1)
+        if not stock.left:
+            raise LookupError("sold out")
+        stock.update(left=0)
+        tickets.create(pk=9, buyer="eve")
+        return "bought"
+
+    async def abuy() -> str:
+        return buy()
+
+    rivals = [kv.atomic(buy)]
+    repeated = kv.atomic(retry=True)
+    assert (asyncio.run(repeated(abuy)()) if is_async else repeated(buy)()) == "bought before"
+
+
+@pytest.mark.parametrize(("keys", "has_rival", "run_count"), [([2, 3], True, 2), ([2, 3], False, 1), ([2], True, 1)])
+def test_an_error_that_no_rival_has_caused_reaches_the_caller(keys: list[int], has_rival: bool, run_count: int) -> None:
+    runs = []
+
+    @kv.atomic(retry=True)
+    def pay() -> None:
+        runs.append([tickets.get(pk=key) for key in keys])
+        if has_rival:
+            outside(change(2, price=len(runs)))
+        raise LookupError("card declined")
+
+    with pytest.raises(LookupError, match="card declined"):
+        pay()
+    assert len(runs) == run_count
+
+
 @pytest.mark.parametrize("order", ["pk", "-pk", "buyer", "-buyer"])
 def test_a_walk_over_several_pages_sees_own_writes_and_guards_every_gap(order: str) -> None:
     tickets.all().delete()

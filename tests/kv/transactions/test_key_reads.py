@@ -9,7 +9,7 @@ from django.contrib.sessions.backends.cache import SessionStore
 from django.core.cache import cache, caches
 
 from django_keyspace import kv
-from django_keyspace.exceptions import NotSupported
+from django_keyspace.exceptions import ConditionFailed, NotSupported
 from tests.kv.transactions.shop import Ticket, outside
 
 tickets = Ticket.objects
@@ -45,6 +45,9 @@ READS = {
     "hget": (lambda: cache.hget("small", "field"), lambda: cache.hset("small", "field", 2)),
     "hget of pages": (lambda: cache.hget("large", "field7"), lambda: cache.hset("large", "field7", "y" * 100)),
     "sscan_iter": (lambda: list(cache.sscan_iter("new")), lambda: cache.sadd("new", 1)),
+    "get_or_set": (lambda: cache.get_or_set("left", "9"), lambda: cache.set("left", "0")),
+    "get_or_set of a missing key": (lambda: cache.get_or_set("new", 9), lambda: cache.decr("new")),
+    "aget_or_set": (lambda: asyncio.run(cache.aget_or_set("new", 9)), lambda: cache.decr("new")),
     "batch": (read_in_batch, lambda: cache.delete("left")),
 }
 
@@ -78,6 +81,19 @@ def test_the_last_seat_is_sold_once():
 
     sell(2)
     assert ([ticket.pk for ticket in tickets.all()], cache.get("seats")) == ([1], 0)
+
+
+def test_a_condition_on_a_key_that_was_read_fails_as_a_condition():
+    with pytest.raises(ConditionFailed, match="left"), kv.atomic() as block:
+        block.require_absent("new")
+        block.require_value("left", cache.get("left"))
+        tickets.create(pk=1)
+        outside(lambda: cache.set("left", "0"))
+    with pytest.raises(kv.Conflict, match="left"), kv.atomic() as block:
+        block.require_absent("new")
+        cache.get("left")
+        outside(lambda: cache.set("left", "1"))
+    assert not tickets.exists()
 
 
 @pytest.mark.parametrize(
