@@ -36,7 +36,9 @@ class Scheduler:
         moment_us = now_us()
         # A new expression has missed nothing. Only a worker's first look counts, or the old and the new workers of
         # a deploy would keep resetting each other's schedule.
-        if stored is not None and (self._next_s is not None or stored.cron == schedule.cron):
+        is_first_look = self._next_s is None
+        has_changed = is_first_look and stored is not None and stored.cron != schedule.cron
+        if stored is not None and not has_changed:
             due_s = next_moment_s(schedule.cron, stored.fired_us / 1_000_000)
             if due_s > moment_us / 1_000_000:
                 return due_s
