@@ -87,6 +87,9 @@ class ObjectBlock(Protocol):
     def require_committed(self) -> None:
         """Wait until the block, whose body has ended, is committed. Raises InvalidArgument if it has failed."""
 
+    def call_if_committed(self, callback: Callable[[], object]) -> None:
+        """Call a function after :meth:`require_committed`. If the caller cannot wait, the commit calls it."""
+
     async def await_outcome(self) -> None:
         """Wait until :meth:`require_committed` would not block."""
 
@@ -128,6 +131,14 @@ def require_inherited_commit() -> None:
     """Raise InvalidArgument if the caller was started in a ``kv.atomic()`` block that has failed."""
     if guard := inherited_guard():
         guard.block.require_committed()
+
+
+def after_inherited_commit(callback: Callable[[], object]) -> None:
+    """Call a function, provided that the ``kv.atomic()`` block in which the caller was started, if any, commits."""
+    if guard := inherited_guard():
+        guard.block.call_if_committed(callback)
+    else:
+        callback()
 
 
 async def await_inherited_commit() -> None:

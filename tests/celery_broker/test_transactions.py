@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import contextvars
 import os
@@ -84,6 +85,28 @@ def test_a_job_that_ends_its_block_by_handing_over_is_not_lost(app, using, hando
 
     trace(sell)
     assert (Ticket.objects.using(using).count(), waiting(app)) == (0, 1)
+
+
+@pytest.mark.parametrize("has_rival", [False, True])
+def test_the_job_of_a_task_that_begins_during_the_commit_follows_its_outcome(app, has_rival):
+    tickets = Ticket.objects.using("jobs")
+    called = []
+
+    async def notify():
+        app.tasks["total"].delay([1])
+        kv.on_commit(lambda: called.append(tickets.count()))
+
+    async def main():
+        with contextlib.suppress(kv.Conflict):
+            async with kv.atomic("jobs"):
+                await tickets.acreate(pk=1)
+                if has_rival:
+                    outside(lambda: tickets.create(pk=1))
+                task = asyncio.create_task(notify())
+        await task
+
+    asyncio.run(main())
+    assert (waiting(app), called) == ((0, []) if has_rival else (1, [1]))
 
 
 def test_a_job_is_part_of_the_commit(app):

@@ -184,6 +184,15 @@ class Transaction:
         if _is_in_failed_block():
             raise _failed_block_error()
 
+    def call_if_committed(self, callback: Callable[[], object]) -> None:
+        """Call a function after :meth:`require_committed`. On an event loop, which cannot wait, it follows the commit."""
+        with self.lock:
+            if not self._has_ended and _is_on_event_loop() and not _is_in_failed_block():
+                self.callbacks.append(callback)
+                return
+        self.require_committed()
+        callback()
+
     async def await_outcome(self) -> None:
         """Wait until the transaction is committed or rolled back."""
         if not self._has_ended:

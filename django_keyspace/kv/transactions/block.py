@@ -19,6 +19,7 @@ from django_keyspace.backend.batch import Atomic
 from django_keyspace.backend.celery_outages import send_outlasting_outages
 from django_keyspace.backend.direct_writes import (
     TransactionGuard,
+    after_inherited_commit,
     await_inherited_commit,
     is_guarded,
     require_inherited_commit,
@@ -380,8 +381,7 @@ def on_commit(func: Callable[[], object], using: str | None = None, robust: bool
     callback = functools.partial(_call_and_log, func) if robust else func
     transaction = open_transaction()
     if transaction is None:
-        require_inherited_commit()
-        callback()
+        after_inherited_commit(callback)
     elif using not in (None, transaction.alias):
         callback()
     else:

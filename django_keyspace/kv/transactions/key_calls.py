@@ -88,5 +88,8 @@ class BlockForCache:
     def require_committed(self) -> None:
         self._transaction.require_committed()
 
+    def call_if_committed(self, callback: Callable[[], object]) -> None:
+        self._transaction.call_if_committed(callback)
+
     async def await_outcome(self) -> None:
         await self._transaction.await_outcome()
