@@ -13,7 +13,7 @@ from asgiref.sync import async_to_sync
 from django.core.cache import caches
 
 from django_keyspace._platform import count_open_files
-from django_keyspace.backend import KeyspaceCache, alias_state
+from django_keyspace.backend import DurableCache, KeyspaceCache, alias_state
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError
 from django_keyspace.operations.status_codes import Status, status_of_error
 from tests.support.waiting import await_condition
@@ -78,6 +78,16 @@ def test_aliases_with_conflicting_store_options_are_refused(store_folder: Path) 
     make(store_folder, serializer="json")
     with pytest.raises(ConfigurationError, match="Did you mean"):
         make(store_folder, serialiser="json")
+
+
+def test_a_conflict_of_store_options_is_told_in_the_words_of_the_settings(store_folder: Path) -> None:
+    DurableCache(str(store_folder), {})
+    with pytest.raises(ConfigurationError) as refusal:
+        make(store_folder, durability="commit", max_bytes=2**24)
+    assert (
+        "different options: durability is 'auto' or 'interval' for one and 'commit' for the other; "
+        "max_bytes is 1073741824 for one and 16777216 for the other. Give them"
+    ) in str(refusal.value)
 
 
 def test_last_status_is_per_thread(store_folder: Path) -> None:

@@ -62,8 +62,8 @@ def open_store(
             store.handle.before_opening = _before_opening
         elif options is not None and store.options != options:
             raise ConfigurationError(
-                f"Two aliases use the folder {real_path} with different options: {store.options} and {options}. "
-                "Give them the same durability, databases, max_bytes, map_bytes and value_bytes_max."
+                f"Two aliases or clients use the folder {real_path} with different options: "
+                f"{store.options.describe_differences(options)}. Give them the same options, or different folders."
             )
     if make is Store and not isinstance(store, Store):
         raise ConfigurationError(f"The store {real_path} belongs to a running node. Use the node's address instead.")
