@@ -17,6 +17,7 @@ from django_keyspace.operations.ordered_encoding import end_of_prefix, ordered, 
 from django_keyspace.task_backend.models import INDEX_FIELDS, READY, now_us
 
 _PAGE_ROWS_MIN: Final = 8
+_READ_AHEAD_BYTES: Final = 4096
 _WINDOW_MAX: Final = 128
 _WINDOW_SHRINKAGE: Final = 0.95
 """With this factor, about one claim in fifteen is lost, however many workers race."""
@@ -61,7 +62,7 @@ class TaskIndex:
         start = prefix
         has_more = True
         while has_more:
-            page = ops.list_page(self._storage.database, prefix, start, False, True, max(rows, _PAGE_ROWS_MIN), False)
+            page = ops.list_page(self._storage.database, prefix, start, False, True, rows, False)
             entries, has_more = self._storage._run(page)
             position = 0
             while position < len(entries):
@@ -104,7 +105,10 @@ class Picker:
     def __init__(
         self, storage: Storage, backend: str, queue_names: Sequence[str] | None, allowed_names: Collection[str]
     ) -> None:
+        self._storage = storage
         self._index = TaskIndex(storage)
+        self._records: dict[bytes, bytes | None] = {}
+        self._are_tasks_small = False
         self._scopes = [(READY, backend)] if queue_names is None else [(READY, backend, name) for name in queue_names]
         # Fast path: an entry with one queue saves a read. Queues that a deploy has removed wait until that one is empty.
         has_one_queue = queue_names is None and len(allowed_names) == 1
@@ -112,17 +116,26 @@ class Picker:
         self._window = 1.0
         self._random = random.Random()  # tasks may seed the global generator
 
-    def pick(self) -> bytes | None:
-        """Return the key of a due task, or None if there is none."""
+    def pick(self) -> tuple[bytes, bytes | None] | None:
+        """Return the key of a due task and its record, which may be outdated or gone. Returns None if no task is due."""
         lanes = self._due_lanes(self._first_scopes) or self._due_lanes(self._scopes)
         if not lanes:
             self._window = 1.0
             return None
         lane = min(lanes, key=lambda lane: (lane.rank, lane.due_us_of(lane.entries[0])))
-        return lane.key_of(self._random.choice(lane.entries))
+        key = lane.key_of(self._random.choice(lane.entries[: int(self._window)]))
+        if key not in self._records:
+            # Fast path: a worker without rivals reads the next tasks too. Its claims check that they are unchanged.
+            reads_ahead = self._window < 2 and self._are_tasks_small
+            keys = list(map(lane.key_of, lane.entries)) if reads_ahead else [key]
+            self._records = dict(zip(keys, self._storage._run(self._storage.committed.read_many(keys)), strict=True))
+        record = self._records.pop(key)
+        self._are_tasks_small = len(record or b"") <= _READ_AHEAD_BYTES
+        return key, record
 
     def _due_lanes(self, scopes: Sequence[Sequence[str]]) -> list[Lane]:
-        return [lane for scope in scopes for lane in self._index.lanes(scope, int(self._window), now_us())]
+        rows = max(int(self._window), _PAGE_ROWS_MIN)
+        return [lane for scope in scopes for lane in self._index.lanes(scope, rows, now_us())]
 
     def note_win(self) -> None:
         self._window = max(self._window * _WINDOW_SHRINKAGE, 1.0)

@@ -110,8 +110,10 @@ class Runner:
 
         ``other_than`` is the key of the task that is ending. It is due again if it was rescued from this very worker.
         """
-        while (key := self._picker.pick()) and key != other_than:
-            (record,) = self.storage._run(self.storage.committed.read_many([key]))
+        while picked := self._picker.pick():
+            key, record = picked
+            if key == other_than:
+                break
             if record is not None:
                 return Claim(key, record, self.worker_id)
             self._picker.note_loss()

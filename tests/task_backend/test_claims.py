@@ -198,6 +198,16 @@ def test_a_task_costs_one_commit_and_a_claim_ignores_the_crowd(shop: Any, monkey
     assert cost_of_ten_tasks() == cost
 
 
+def test_tasks_that_were_read_ahead_run_as_they_are_stored_now(site: Site, shop: Any) -> None:
+    results = [shop.note.enqueue(name) for name in "abcdef"]
+    attempts = new_runner().run_due_tasks()
+    next(attempts)
+    stored_tasks().filter(pk=results[3].id).update(args='["changed"]')
+    stored_tasks().filter(pk=results[4].id).delete()
+    list(attempts)
+    assert site.notes() == ["a", "b", "c", "changed", "f"]
+
+
 def test_losses_widen_the_choice_within_the_highest_priority(shop: Any) -> None:
     for number in range(8):
         shop.note.using(priority=number // 4).enqueue(number)
@@ -205,7 +215,7 @@ def test_losses_widen_the_choice_within_the_highest_priority(shop: Any) -> None:
     picker = new_runner()._picker
     for _ in range(3):
         picker.note_loss()
-    assert {picker.pick() for _ in range(100)} == set(keys[4:])
+    assert {picker.pick()[0] for _ in range(100)} == set(keys[4:])
     for _ in range(40):
         picker.note_win()
-    assert {picker.pick() for _ in range(20)} == {keys[4]}
+    assert {picker.pick()[0] for _ in range(20)} == {keys[4]}
