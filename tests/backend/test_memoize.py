@@ -409,3 +409,52 @@ async def test_objects_in_containers_and_of_coroutines_count_too(product_model: 
 def test_objects_that_a_key_function_equates_share_a_result(product_model: Any) -> None:
     function = counter(key=lambda item: "all")
     assert [function(product_model(pk=pk, price=pk)) for pk in (1, 2, 1)] == [1, 1, 1]
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_nothing_is_stored_for_longer_than_a_result(product_model: Any, kind_of_alias: str, is_async: bool) -> None:
+    async def coroutine(item: Any) -> int:
+        return 1
+
+    memoized = cache.memoize(60, prefix="f", stale_timeout=30)(coroutine if is_async else lambda item: 1)
+    function = async_to_sync(memoized) if is_async else memoized
+    function(product_model(pk=1, price=1))
+    if "hashed" not in kind_of_alias:
+        assert all(80 < cache.ttl(key) <= 90 for key in cache.keys("*"))
+        return
+    generation_key = memoized.cache_key(product_model(pk=1)).partition("~")[0] + "~fields"
+    assert 80 < cache.ttl(generation_key) <= 90
+    # A later result needs its generation for its whole life.
+    cache.touch(generation_key, 20)
+    function(product_model(pk=1, price=2))
+    assert 80 < cache.ttl(generation_key) <= 90
+    if "durable" in kind_of_alias:
+        assert 80 < cache.ttl(generation_key + "-latest") <= 90
+
+
+class WithoutRepr:
+    pass
+
+
+@pytest.mark.parametrize("kind_of_alias", ["hashed"], indirect=True)
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_result_of_0_19_0_is_not_taken_for_a_generation(
+    product_model: Any, kind_of_alias: str, is_async: bool
+) -> None:
+    calls, item = count(1), product_model(pk=1)
+
+    async def coroutine(item: Any) -> int:
+        return next(calls)
+
+    memoized = cache.memoize(60, prefix="f")(coroutine if is_async else lambda item: next(calls))
+    function = async_to_sync(memoized) if is_async else memoized
+    former_key = memoized.cache_key(item).partition("~")[0] + "~fields"
+    cache.set(former_key, [{}, WithoutRepr()])
+    assert [function(item), function(item)] == [1, 1]
+    assert isinstance(cache.get(former_key), str)
+
+
+def test_a_key_function_can_make_an_excluded_field_count(product_model: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(memoize, "excluded_fields", {("django_keyspace.product", "price")})
+    function = counter(key=lambda item: (item, item.price))
+    assert [function(product_model(pk=1, price=price)) for price in (3, 3, 4)] == [1, 1, 2]
