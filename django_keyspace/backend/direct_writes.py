@@ -84,6 +84,12 @@ class ObjectBlock(Protocol):
     def guard_keys(self, keys: Sequence[bytes], records: Sequence[bytes | None]) -> None:
         """Make the commit depend on the records that were read under some stored keys."""
 
+    def has_missed(self, key: bytes) -> bool:
+        """Return whether the commit depends on the absence of a stored key."""
+
+    def forget_miss(self, key: bytes) -> None:
+        """Let the commit no longer depend on the absence of a stored key."""
+
     def require_committed(self) -> None:
         """Wait until the block, whose body has ended, is committed. Raises InvalidArgument if it has failed."""
 

@@ -6,9 +6,16 @@ values that take effect at once (``direct_writes.py``): the block would conflict
 
 from __future__ import annotations
 
+import inspect
 from typing import Any, Final
 
-from django_keyspace.backend.direct_writes import ObjectBlock, is_written_at_once, transaction_guard, write_guards
+from django_keyspace.backend.direct_writes import (
+    ObjectBlock,
+    allowing_direct_writes,
+    is_written_at_once,
+    transaction_guard,
+    write_guards,
+)
 from django_keyspace.exceptions import NotSupported
 from django_keyspace.operations import Call, changes_data, named_keys, ops
 from django_keyspace.operations.steps import R, Steps, map_calls
@@ -55,6 +62,41 @@ def guarding_reads(cache: Any, steps: Steps[R], key: object = None) -> Steps[R]:
         return (yield call)
 
     return map_calls(steps, guard)
+
+
+def block_that_has_missed(cache: Any, key: object, version: Any) -> ObjectBlock | None:
+    """Return the caller's ``kv.atomic()`` block, if it has read a key of this cache and found none."""
+    block = block_that_guards(cache, key)
+    if block is None or not block.has_missed(cache._key(key, version)):
+        return None
+    return block
+
+
+def fill_missed_key(cache: Any, block: ObjectBlock, key: object, default: Any, timeout: Any, version: Any) -> Any:
+    """Do ``get_or_set`` for a key that a block has missed, so that the block does not conflict with its own write.
+
+    The block then depends on the new value. If another process has stored one first, it still conflicts.
+    """
+    value = default() if callable(default) else default
+    with allowing_direct_writes():
+        is_stored = cache.add(key, value, timeout, version)
+    if is_stored:
+        block.forget_miss(cache._key(key, version))
+    return cache.get(key, value, version)
+
+
+async def afill_missed_key(
+    cache: Any, block: ObjectBlock, key: object, default: Any, timeout: Any, version: Any
+) -> Any:
+    """Async version of :func:`fill_missed_key`."""
+    value = default() if callable(default) else default
+    if inspect.isawaitable(value):
+        value = await value
+    with allowing_direct_writes():
+        is_stored = await cache.aadd(key, value, timeout, version)
+    if is_stored:
+        block.forget_miss(cache._key(key, version))
+    return await cache.aget(key, value, version)
 
 
 def refuse_listing(cache: Any) -> None:

@@ -26,6 +26,17 @@ class DurableRedisCache(DurableCache, DjangoRedisCache):
     pass
 
 
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [({}, "commit"), ({"durability": "interval"}, "interval"), ({"durability": "none"}, "none")],
+)
+def test_the_status_of_a_folder_tells_whether_each_write_is_synced(
+    store_folder: Path, settings: Any, options: dict[str, str], expected: str
+) -> None:
+    settings.CACHES = {"default": SHORT | {"LOCATION": store_folder, "OPTIONS": options}}
+    assert caches["default"].status()["durability"] == expected
+
+
 def test_a_site_can_switch_between_the_forms(location: str, settings: Any) -> None:
     seen = []
     for number, form in enumerate([SHORT, LONG, SHORT, {"BACKEND": f"{__name__}.DurableRedisCache"}], 1):

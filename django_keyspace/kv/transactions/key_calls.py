@@ -85,6 +85,13 @@ class BlockForCache:
         with self._transaction.lock:
             self._transaction.key_conditions.update(dict.fromkeys(conditions))
 
+    def has_missed(self, key: bytes) -> bool:
+        return unchanged(key, None) in self._transaction.key_conditions
+
+    def forget_miss(self, key: bytes) -> None:
+        with self._transaction.lock:
+            self._transaction.key_conditions.pop(unchanged(key, None), None)
+
     def require_committed(self) -> None:
         self._transaction.require_committed()
 

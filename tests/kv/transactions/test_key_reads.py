@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
+from asgiref.sync import sync_to_async
 from django.contrib.sessions.backends.cache import SessionStore
 from django.core.cache import cache, caches
 
@@ -152,3 +153,31 @@ def test_a_block_does_not_conflict_with_what_takes_effect_at_once():
         with cache.lock("sale"):
             pass
     assert tickets.count() == 1
+
+
+FILLS = {
+    "computed": lambda: cache.get_or_set("rate", lambda: 7),
+    "plain": lambda: cache.get_or_set("rate", 7),
+    "async": lambda: asyncio.run(cache.aget_or_set("rate", sync_to_async(lambda: 7))),
+}
+
+
+@pytest.mark.parametrize("fill", FILLS.values(), ids=FILLS)
+def test_a_block_can_fill_a_key_that_it_has_missed(fill):
+    with kv.atomic():
+        assert cache.get("rate") is None
+        assert fill() == 7
+        tickets.create(pk=1)
+    assert (tickets.count(), cache.get("rate")) == (1, 7)
+
+
+@pytest.mark.parametrize("fill", FILLS.values(), ids=FILLS)
+@pytest.mark.parametrize("is_rival_first", [False, True])
+def test_a_rivals_write_of_a_filled_key_is_a_conflict(fill, is_rival_first):
+    steps = [fill, lambda: outside(lambda: cache.set("rate", 7))]
+    with pytest.raises(kv.Conflict), kv.atomic():
+        assert cache.get("rate") is None
+        for step in reversed(steps) if is_rival_first else steps:
+            step()
+        tickets.create(pk=1)
+    assert not tickets.exists()
