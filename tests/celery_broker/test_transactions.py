@@ -14,6 +14,7 @@ from django.db import transaction
 from django_keyspace import kv
 from django_keyspace.backend.celery_writes import RESERVE
 from django_keyspace.exceptions import InvalidArgument, NoConnection, NoSpace, NotSupported
+from tests.celery_broker.connections import bodies, listen, send
 from tests.celery_broker.project import jobs_alias, make_app
 from tests.celery_broker.test_outages import trace
 from tests.kv.transactions.shop import Abort, Ticket, outside
@@ -193,3 +194,11 @@ def test_only_a_job_waits_out_an_outage_of_the_commit(app, monkeypatch):
         sell.run()
     failures.clear()
     assert waiting(app) == 1
+
+
+def test_messages_arrive_inside_a_block(app):
+    """The replies to ``ping()`` and ``inspect()`` come this way."""
+    with app.connection() as connection:
+        send(connection, "pong")
+        with kv.atomic("jobs"):
+            assert bodies(listen(connection)()) == ["pong"]
