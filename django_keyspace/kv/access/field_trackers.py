@@ -1,11 +1,12 @@
-"""Lets the receivers of a ``post_save`` that follows a commit ask django-model-utils' ``FieldTracker`` what the save has changed.
+"""Keeps django-model-utils' ``FieldTracker`` true inside ``kv.atomic()``.
 
-The tracker forgets that when ``save()`` returns. In the ORM, the signal has been sent by then.
+The tracker forgets what has changed when ``save()`` returns. But the receivers of ``post_save`` run only after the commit, and
+after a rollback the object may be saved again. Both need the tracker as it was.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any, Final
 
@@ -14,17 +15,27 @@ from django_keyspace.kv.access.announced_writes import AnnouncedWrite
 
 _ABSENT: Final = object()
 
+TrackedValues = list[tuple[Any, dict[str, Any]]]
+"""Trackers, each with the values that it compares its object with."""
+
+
+def tracked_values(objs: Iterable[object]) -> TrackedValues:
+    """Return a copy of what the trackers of some objects know now."""
+    return [(tracker, dict(tracker.saved_data)) for obj in objs for tracker in _trackers_of(obj)]
+
+
+def restore_trackers(former_values: TrackedValues) -> None:
+    """Give trackers the values that :func:`tracked_values` has copied."""
+    for tracker, former in former_values:
+        tracker.saved_data = dict(former)
+
 
 class TrackedAnnouncement:
     """Sends a write's signal while the trackers of its objects are as they were during the write. Create it at that time."""
 
     def __init__(self, write: AnnouncedWrite) -> None:
         self._write = write
-        self._former_values = [
-            (tracker, dict(tracker.saved_data))
-            for arguments in write.arguments
-            for tracker in _trackers_of(arguments["instance"])
-        ]
+        self._former_values = tracked_values(arguments["instance"] for arguments in write.arguments)
 
     def announce(self, error: UnknownOutcome | None = None) -> None:
         """See :meth:`AnnouncedWrite.announce`."""
@@ -39,8 +50,7 @@ class TrackedAnnouncement:
     @contextmanager
     def _rewound(self) -> Iterator[None]:
         states = [(tracker, former, tracker.saved_data) for tracker, former in self._former_values]
-        for tracker, former, _ in states:
-            tracker.saved_data = dict(former)
+        restore_trackers(self._former_values)
         try:
             yield
         finally:

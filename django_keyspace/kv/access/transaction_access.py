@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from django_keyspace.exceptions import NotSupported
 from django_keyspace.kv.access.announced_writes import AnnouncedWrite
 from django_keyspace.kv.access.base import Access
-from django_keyspace.kv.access.field_trackers import TrackedAnnouncement
+from django_keyspace.kv.access.field_trackers import TrackedAnnouncement, restore_trackers, tracked_values
 from django_keyspace.kv.access.storage import Storage
 from django_keyspace.kv.access.transaction import Transaction
 from django_keyspace.kv.records import Data
@@ -75,6 +76,8 @@ class TransactionAccess(Access):
 
     def remember_state(self, obj: Model, markers: Iterable[str]) -> None:
         self.transaction.objects.remember_state(obj, markers)
+        if self.storage.meta.calls_save_base:
+            self.transaction.on_rollback(partial(restore_trackers, tracked_values([obj])))
 
     def remember_values(self, obj: Model, before: Mapping[str, Any]) -> None:
         self.transaction.objects.remember_values(obj, before)

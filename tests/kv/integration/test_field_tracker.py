@@ -101,3 +101,11 @@ def test_reloading_resets_the_tracker(worker: Any) -> None:
 def test_save_base_itself_is_still_refused(worker: Any) -> None:
     with pytest.raises(NotSupported):
         worker.save_base()
+
+
+def test_a_rollback_restores_the_changes(worker: Any) -> None:
+    with pytest.raises(ZeroDivisionError), kv.atomic():
+        worker.save(update_fields=["age"])
+        worker.save(update_fields=["rank"])
+        raise ZeroDivisionError
+    assert worker.tracker.changed() == {"age": 1, "rank": 1}
