@@ -204,10 +204,10 @@ def interfere(monkeypatch: pytest.MonkeyPatch, times: int) -> list[int]:
     return sizes
 
 
-def test_contended_object_delays_only_itself(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_in_batches_a_contended_object_delays_only_itself(monkeypatch: pytest.MonkeyPatch) -> None:
     Note.objects.bulk_create(Note() for _ in range(200))
     sizes = interfere(monkeypatch, 20)
-    assert Note.objects.update(rank=F("rank") + 1) == 200 and sum(sizes) < 4 * 200
+    assert Note.objects.in_batches().update(rank=F("rank") + 1) == 200 and sum(sizes) < 4 * 200
     assert Note.objects.aggregate(total=Sum("rank")) == {"total": 220}
 
 

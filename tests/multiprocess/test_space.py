@@ -84,11 +84,11 @@ def test_a_durable_write_succeeds_if_another_process_outgrows_the_map_before_its
     cache.set("first", 1)
     take = Checkpoints.take
 
-    def grow_and_take(checkpoints):
+    def grow_and_take(checkpoints, *arguments):
         monkeypatch.setattr(Checkpoints, "take", take)
         filler = fleet.start("storing.fill", folder=folder, name="a", count=600, options=options)
         assert filler.result()["errors"] == {}
-        return take(checkpoints)
+        return take(checkpoints, *arguments)
 
     monkeypatch.setattr(Checkpoints, "take", grow_and_take)
     cache.set("second", 2)

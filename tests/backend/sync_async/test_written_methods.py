@@ -45,7 +45,8 @@ def test_a_method_takes_the_arguments_of_its_steps(name):
 
 @pytest.mark.parametrize("name", WRITES)
 async def test_a_write_is_refused_beside_an_atomic_block(name, tmp_path):
-    cache = KeyspaceCache(str(tmp_path), {})
+    # On an evictable alias, add() only fills the cache, and is allowed.
+    cache = KeyspaceCache(str(tmp_path), {"OPTIONS": {"evictable": name != "add"}})
     await cache.aset("stock", 5)
     async with cache.atomic():
         with pytest.raises(NotSupported, match=rf"\b{name}\(\)"):

@@ -152,7 +152,7 @@ def test_blocks_take_the_items_before_an_unreadable_one(durable: KeyspaceCache) 
 
 
 def test_a_block_pops_what_it_has_written(durable: KeyspaceCache) -> None:
-    with pytest.raises(WrongType, match="other calls have taken effect"), durable.atomic() as block:
+    with durable.atomic() as block:
         block.rpush("jobs", ["ours"])
         block.set("job", ["ours"])
         ours, theirs = [block.rpop("jobs"), block.pop("job")], block.lpop("jobs")

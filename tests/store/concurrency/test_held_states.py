@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 import threading
 from collections.abc import Iterator
 from pathlib import Path
@@ -115,12 +116,18 @@ def test_a_state_does_not_outlive_its_compacted_file(store: Store) -> None:
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork()")
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 @pytest.mark.parametrize("has_hooks", [True, False])
-def test_a_forked_child_does_not_free_what_its_parent_still_reads(store: Store, has_hooks: bool) -> None:
+def test_a_forked_child_does_not_free_what_its_parent_still_reads(
+    store: Store, has_hooks: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     import ctypes
 
     store.shutdown()  # which stops the upkeep, whose transactions would make a fork without hooks unsafe
+    # Without hooks, a child waits for ever if another thread has just asked for the GIL. So that thread must stay asleep.
+    monkeypatch.setattr(held_states, "_CHECK_S_MIN", 60)
+    monkeypatch.setattr(held_states, "_CHECK_S_MAX", 60)
     outcome(store, begins=True)
-    await_condition(lambda: store._opened().held_states.is_running)
+    states = store._opened().held_states
+    await_condition(lambda: states.is_running and sys._current_frames()[states._thread.ident].f_code.co_name == "sleep")
     child = os.fork() if has_hooks else ctypes.PyDLL(None).fork()
     if child == 0:
         try:

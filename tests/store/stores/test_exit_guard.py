@@ -71,7 +71,9 @@ ENDINGS = {
     ),
     "a handler that interrupts the last checkpoint": (
         "signal.signal(signal.SIGTERM, lambda *_: sys.exit()); save_all()\n"
-        "store.take_checkpoint = lambda: (delattr(store, 'take_checkpoint'), terminate()); os._exit(5)",
+        "store.take_checkpoint = lambda only_abandoned=False: "  # the upkeep passes that argument
+        "only_abandoned or (delattr(store, 'take_checkpoint'), terminate())\n"
+        "os._exit(5)",
         5,
     ),
     "SIGTERM to a child only": (
