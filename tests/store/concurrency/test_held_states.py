@@ -105,7 +105,8 @@ def test_a_state_does_not_outlive_its_compacted_file(store: Store) -> None:
     environment.outgrown_bytes = 0
 
     def is_replaced() -> bool:
-        put(store, b"key", b"new")
+        for _ in range(200):  # the store looks at its file only now and then
+            put(store, b"key", b"new")
         return store._opened() is not environment
 
     await_condition(is_replaced)
