@@ -412,7 +412,7 @@ def test_objects_that_a_key_function_equates_share_a_result(product_model: Any) 
 
 
 @pytest.mark.parametrize("is_async", [False, True])
-def test_nothing_is_stored_for_longer_than_a_result(product_model: Any, kind_of_alias: str, is_async: bool) -> None:
+def test_a_generation_outlasts_its_results_by_an_hour(product_model: Any, kind_of_alias: str, is_async: bool) -> None:
     async def coroutine(item: Any) -> int:
         return 1
 
@@ -423,13 +423,13 @@ def test_nothing_is_stored_for_longer_than_a_result(product_model: Any, kind_of_
         assert all(80 < cache.ttl(key) <= 90 for key in cache.keys("*"))
         return
     generation_key = memoized.cache_key(product_model(pk=1)).partition("~")[0] + "~fields"
-    assert 80 < cache.ttl(generation_key) <= 90
+    assert 3680 < cache.ttl(generation_key) <= 3690
     # A later result needs its generation for its whole life.
     cache.touch(generation_key, 20)
     function(product_model(pk=1, price=2))
-    assert 80 < cache.ttl(generation_key) <= 90
+    assert 3680 < cache.ttl(generation_key) <= 3690
     if "durable" in kind_of_alias:
-        assert 80 < cache.ttl(generation_key + "-latest") <= 90
+        assert 3680 < cache.ttl(generation_key + "-latest") <= 3690
 
 
 class WithoutRepr:
