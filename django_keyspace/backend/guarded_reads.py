@@ -7,6 +7,7 @@ values that take effect at once (``direct_writes.py``): the block would conflict
 from __future__ import annotations
 
 import inspect
+from collections.abc import Callable
 from typing import Any, Final
 
 from django_keyspace.backend.direct_writes import (
@@ -97,6 +98,17 @@ async def afill_missed_key(
     if is_stored:
         block.forget_miss(cache._key(key, version))
     return await cache.aget(key, value, version)
+
+
+def forgetting_miss(block: ObjectBlock, stored_key: bytes, default: Any) -> Callable[[], Any]:
+    """Wrap the default of a single flight. A flight calls it only if it will store the value, which is then no conflict."""
+
+    def compute() -> Any:
+        value = default() if callable(default) else default
+        block.forget_miss(stored_key)
+        return value
+
+    return compute
 
 
 def refuse_listing(cache: Any) -> None:

@@ -160,6 +160,26 @@ FILLS = {
     "plain": lambda: cache.get_or_set("rate", 7),
     "async": lambda: asyncio.run(cache.aget_or_set("rate", sync_to_async(lambda: 7))),
 }
+FLIGHTS = {
+    "sync": lambda: cache.get_or_set("rate", lambda: 7, 10, stale_timeout=100),
+    "async": lambda: asyncio.run(cache.aget_or_set("rate", sync_to_async(lambda: 7), 10, stale_timeout=100)),
+}
+
+
+@pytest.mark.parametrize("fill", FLIGHTS.values(), ids=FLIGHTS)
+def test_a_block_fills_a_missed_key_by_a_single_flight_if_it_asks_for_one(fill):
+    with kv.atomic():
+        assert cache.get("rate") is None
+        assert fill() == 7
+        tickets.create(pk=1)
+    assert cache.ttl("rate") > 100
+
+    cache.delete("rate")
+    with pytest.raises(kv.Conflict), kv.atomic():
+        assert cache.get("rate") is None
+        outside(fill)
+        fill()
+        tickets.create(pk=2)
 
 
 @pytest.mark.parametrize("fill", FILLS.values(), ids=FILLS)
