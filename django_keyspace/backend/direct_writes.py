@@ -75,6 +75,9 @@ class ObjectBlock(Protocol):
     def note_job(self) -> None:
         """Note that one of Celery's jobs waits for the commit."""
 
+    def note_hand_over(self) -> None:
+        """Note that the running job's successor has been sent at once, so the block's function must not run again."""
+
     def on_commit(self, callback: Callable[[], object]) -> None:
         """Call a function after the commit."""
 

@@ -202,3 +202,54 @@ def test_messages_arrive_inside_a_block(app):
         send(connection, "pong")
         with kv.atomic("jobs"):
             assert bodies(listen(connection)()) == ["pong"]
+
+
+@pytest.mark.django_db(transaction=True)
+def test_a_failed_block_leaves_the_jobs_that_were_postponed_before_it(app):
+    django_task = pytest.importorskip("celery.contrib.django.task").DjangoTask
+
+    @app.task(name="postponed", base=django_task, shared=False)
+    def task():
+        pass
+
+    with transaction.atomic():
+        task.delay_on_commit()
+        with contextlib.suppress(Abort), kv.atomic("jobs"):
+            task.delay_on_commit()
+            with transaction.atomic():  # its rollback makes Django rebuild the list of commit hooks
+                raise Abort
+    assert waiting(app) == 1
+
+
+@either_alias
+@pytest.mark.parametrize("throw", [True, False])
+def test_a_block_that_has_handed_over_is_not_repeated(app, using, throw):
+    tickets = Ticket.objects.using(using)
+    runs = []
+
+    @app.task(name="sell", bind=True, shared=False)
+    @kv.atomic(using, retry=True)
+    def sell(self):
+        runs.append([tickets.filter(pk=pk).exists() for pk in (1, 2)])
+        tickets.create(pk=10)
+        if len(runs) == 1:
+            outside(lambda: tickets.create(pk=1))
+        self.retry(countdown=0, throw=throw)
+
+    trace(sell)
+    assert (len(runs), waiting(app)) == (1, 1)
+
+
+def test_many_jobs_of_a_block_write_the_reserve_once(app, monkeypatch):
+    from django_keyspace.celery_broker import session
+
+    fillers = []
+    monkeypatch.setattr(session, "filler", lambda size_bytes: fillers.append(size_bytes) or b"x")
+    with kv.atomic("jobs"):
+        with contextlib.suppress(Abort), kv.atomic("jobs"):
+            app.tasks["total"].delay([1])
+            raise Abort
+        fillers.clear()
+        for number in range(3):
+            app.tasks["total"].delay([number])
+    assert (len(fillers), waiting(app), RESERVE in caches["jobs"]) == (1, 3, True)

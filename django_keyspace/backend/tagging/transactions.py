@@ -183,20 +183,19 @@ def on_commit_first(connection: Any, hook: Callable[[], None], savepoints: froze
     connection.run_on_commit.insert(0, (set(savepoints), hook, True))
 
 
-def last_commit_hook(connection: Any) -> object:
-    """Return a mark for the end of a connection's commit hooks, for :func:`drop_commit_hooks`."""
-    hooks = connection.run_on_commit
-    return hooks[-1] if hooks else None
+def commit_hooks(connection: Any) -> list[Any]:
+    """Return a copy of a connection's commit hooks, for :func:`drop_commit_hooks`."""
+    return list(connection.run_on_commit)
 
 
-def drop_commit_hooks(connection: Any, mark: object, should_drop: Callable[[object], bool]) -> None:
-    """Drop some of the commit hooks that were registered after a mark."""
+def drop_commit_hooks(connection: Any, earlier_hooks: list[Any], should_drop: Callable[[object], bool]) -> None:
+    """Drop some of the commit hooks that were registered after ``earlier_hooks`` was copied."""
+    # Only the functions keep their identity, since the rollback of a savepoint rebuilds each hook's tuple.
+    earlier_ids = {id(function) for _, function, _ in earlier_hooks}
     hooks = connection.run_on_commit
     for position in reversed(range(len(hooks))):
-        if hooks[position] is mark:
-            return
         _, function, _ = hooks[position]
-        if should_drop(function):
+        if id(function) not in earlier_ids and should_drop(function):
             del hooks[position]
 
 

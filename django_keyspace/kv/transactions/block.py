@@ -82,8 +82,15 @@ class _Outermost:
         self.keys._close()
         _keys.set(None)
 
+    @property
+    def has_handed_over(self) -> bool:
+        """Whether a Celery task has sent its successor from this block. Another run would do that job's work twice."""
+        return self._for_cache.has_handed_over
+
     def _may_be_due_to_rival(self, error: BaseException) -> bool:
         """Return whether a block that has raised an error should raise Conflict instead, if its reads are outdated."""
+        if self.has_handed_over:
+            return False
         if isinstance(error, _INTEGRITY_ERRORS):
             return True
         if self._retries is None or not isinstance(error, Exception) or isinstance(error, TransportError):
@@ -232,8 +239,13 @@ def _make_block(alias: str, retries: Retries | None = None) -> _Outermost | _Inn
 
 
 def _lost_commit(block: _Outermost | _Inner, error: Conflict) -> Commit | None:
-    """Return the block's own commit if that has raised a conflict, and None if a save or a receiver has."""
-    return block.commit if isinstance(block, _Outermost) and error is block.commit.conflict else None
+    """Return the block's own commit if that has raised a conflict, and the block may run again.
+
+    Returns None if a save or a receiver has raised it.
+    """
+    if not isinstance(block, _Outermost) or block.has_handed_over:
+        return None
+    return block.commit if error is block.commit.conflict else None
 
 
 class AtomicBlock:

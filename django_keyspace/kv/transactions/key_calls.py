@@ -63,6 +63,7 @@ class BlockForCache:
         self._transaction = transaction
         self._keys = keys
         self._jobs: list[None] = []  # a list, so that a failed inner block takes its jobs back
+        self.has_handed_over = False
 
     @property
     def has_jobs(self) -> bool:
@@ -70,6 +71,9 @@ class BlockForCache:
 
     def note_job(self) -> None:
         self._transaction.append(self._jobs, None)
+
+    def note_hand_over(self) -> None:
+        self.has_handed_over = True
 
     def on_commit(self, callback: Callable[[], object]) -> None:
         self._transaction.append(self._transaction.callbacks, callback)

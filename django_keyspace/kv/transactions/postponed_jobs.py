@@ -10,7 +10,7 @@ import sys
 from functools import partial
 
 from django_keyspace.backend.celery_writes import alias_in_url
-from django_keyspace.backend.tagging.transactions import drop_commit_hooks, last_commit_hook, open_transactions
+from django_keyspace.backend.tagging.transactions import commit_hooks, drop_commit_hooks, open_transactions
 from django_keyspace.kv.access.transaction import Transaction
 
 
@@ -19,7 +19,7 @@ def drop_postponed_jobs_on_rollback(transaction: Transaction) -> None:
     if "celery.contrib.django.task" not in sys.modules:
         return
     for connection in open_transactions():
-        drop_jobs = partial(drop_commit_hooks, connection, last_commit_hook(connection), _sends_job_to_our_broker)
+        drop_jobs = partial(drop_commit_hooks, connection, commit_hooks(connection), _sends_job_to_our_broker)
         with transaction.lock:
             transaction.on_rollback(drop_jobs)
 
