@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,7 @@ from django_keyspace._platform import count_open_files
 from django_keyspace.backend import DurableCache, KeyspaceCache, alias_state
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError
 from django_keyspace.operations.status_codes import Status, status_of_error
+from django_keyspace.store import open_store
 from tests.support.waiting import await_condition
 
 
@@ -80,12 +82,38 @@ def test_aliases_with_conflicting_store_options_are_refused(store_folder: Path) 
         make(store_folder, serialiser="json")
 
 
+@pytest.mark.parametrize(
+    "order", [["auto", "commit"], ["commit", "auto"], ["interval", "commit", "interval"]], ids="-".join
+)
+def test_commit_prevails_among_the_users_of_a_folder(store_folder: Path, order: list[str]) -> None:
+    users = []
+    for durability in order:
+        users.append(make(store_folder, durability=durability, evictable=False))
+        users[-1].incr("writes", default=0)
+    for user in users:
+        user.incr("writes")
+    assert users[0].get("writes") == 2 * len(order)
+    assert open_store(store_folder)._opened().options.durability == "commit"
+    with pytest.raises(ConfigurationError, match="'commit' for one and 'none' for the other"):
+        make(store_folder, durability="none")
+
+
+def test_a_folder_changes_to_commit_beside_writing_threads(store_folder: Path) -> None:
+    durable = DurableCache(str(store_folder), {})
+    with ThreadPoolExecutor(3) as pool:
+        counts = [pool.submit(durable.incr, "writes", default=0) for _ in range(300)]
+        await_condition(lambda: durable.get("writes"))
+        make(store_folder, durability="commit").set("page", 1)
+    assert sorted(count.result() for count in counts) == list(range(1, 301))
+    assert open_store(store_folder)._opened().options.durability == "commit"
+
+
 def test_a_conflict_of_store_options_is_told_in_the_words_of_the_settings(store_folder: Path) -> None:
     DurableCache(str(store_folder), {})
     with pytest.raises(ConfigurationError) as refusal:
-        make(store_folder, durability="commit", max_bytes=2**24)
+        make(store_folder, durability="none", max_bytes=2**24)
     assert (
-        "different options: durability is 'auto' or 'interval' for one and 'commit' for the other; "
+        "different options: durability is 'auto' or 'interval' for one and 'none' for the other; "
         "max_bytes is 1073741824 for one and 16777216 for the other. Give them"
     ) in str(refusal.value)
 

@@ -174,7 +174,7 @@ def test_bad_options(options: dict[str, Any], store_folder: Path) -> None:
 def test_a_folder_that_is_open_with_other_options(store_folder: Path) -> None:
     Client(store_folder, durability="interval").set("k", "v")
     with pytest.raises(ConfigurationError, match="different options"):
-        Client(store_folder, durability="commit")
+        Client(store_folder, durability="none")
     assert Client(store_folder).get("k") == "v"  # uses the options of the open store
 
 

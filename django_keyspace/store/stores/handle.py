@@ -126,6 +126,11 @@ class StoreHandle:
                     self.gate.leave()
             return self.environment
 
+    def wait_for_opening(self) -> None:
+        """Return once an opening that another thread has begun is over."""
+        with self._opening:
+            pass
+
     def close(self, *, close_lock: bool = True) -> None:
         """Close the files, once the transactions of other threads have ended.
 

@@ -61,13 +61,21 @@ def open_store(
             store = _stores.setdefault(real_path, make(real_path, options or StoreOptions()))
             store.handle.before_opening = _before_opening
         elif options is not None and store.options != options:
-            raise ConfigurationError(
-                f"Two aliases or clients use the folder {real_path} with different options: "
-                f"{store.options.describe_differences(options)}. Give them the same options, or different folders."
-            )
+            _reconcile(store, options)
     if make is Store and not isinstance(store, Store):
         raise ConfigurationError(f"The store {real_path} belongs to a running node. Use the node's address instead.")
     return store
+
+
+def _reconcile(store: BaseStore, options: StoreOptions) -> None:
+    """Make a store serve a user who asks for other options. Raises ConfigurationError unless they differ only in ``commit``."""
+    if not isinstance(store, Store) or store.options.with_commit() != options.with_commit():
+        raise ConfigurationError(
+            f"Two aliases or clients use the folder {store.path} with different options: "
+            f"{store.options.describe_differences(options)}. Give them the same options, or different folders."
+        )
+    if options.durability == "commit":
+        store.change_to_commit()
 
 
 def forget_store(store: BaseStore) -> None:

@@ -176,6 +176,14 @@ class Store(WritableStore):
         super().shutdown()
         self._deletion_guard = DeletionGuard()
 
+    def change_to_commit(self) -> None:
+        """Sync each commit from now on. LMDB takes that option only when the file is opened, so this closes it."""
+        self.shutdown()
+        self.options = self.options.with_commit()
+        # Another thread may have begun to open the file again, with the former options.
+        self.handle.wait_for_opening()
+        self.shutdown()
+
     def _watch_checkpoints(self) -> None:
         """Start the upkeep of a store that has checkpoints, even in a process that only reads: its writers may be gone."""
         if self._lock and not self._maintenance.is_running and os.access(self.folder.file(CHECKPOINT_FILE), os.F_OK):
