@@ -13,6 +13,7 @@ from typing import Any, Final, TypeVar, cast, overload
 
 from asgiref.sync import iscoroutinefunction
 
+from django_keyspace._utils.interrupts import is_from_signal_handler, reraise_interrupt
 from django_keyspace._utils.quoting import shown
 from django_keyspace.backend.aliases import keyspace_cache
 from django_keyspace.backend.batch import Atomic
@@ -89,7 +90,7 @@ class _Outermost:
 
     def _may_be_due_to_rival(self, error: BaseException) -> bool:
         """Return whether a block that has raised an error should raise Conflict instead, if its reads are outdated."""
-        if self.has_handed_over:
+        if self.has_handed_over or is_from_signal_handler(error):
             return False
         if isinstance(error, _INTEGRITY_ERRORS):
             return True
@@ -157,9 +158,10 @@ class _Outermost:
         """End the transaction, whether or not the commit succeeds. Only an error before the commit is raised."""
         try:
             yield
-        except Exception:
+        except Exception as error:
             if not self.transaction.is_committed:
                 raise
+            reraise_interrupt(error)
             logger.exception(_ERROR_AFTER_COMMIT)
         finally:
             self.transaction.end()
@@ -193,7 +195,8 @@ def _logging_errors() -> Iterator[None]:
     """Log the error of a receiver or an invalidation. If it were raised, the caller would take the block for failed."""
     try:
         yield
-    except Exception:
+    except Exception as error:
+        reraise_interrupt(error)
         logger.exception(_ERROR_AFTER_COMMIT)
 
 
@@ -403,5 +406,6 @@ def on_commit(func: Callable[[], object], using: str | None = None, robust: bool
 def _call_and_log(function: Callable[[], object]) -> None:
     try:
         function()
-    except Exception:
+    except Exception as error:
+        reraise_interrupt(error)
         logger.exception("%r has failed in kv.on_commit().", function)

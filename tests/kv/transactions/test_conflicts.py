@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import signal
 from collections.abc import Callable
 from typing import Any
 
@@ -16,7 +17,7 @@ from django_keyspace.exceptions import ConditionFailed, InvalidArgument, NotSupp
 from django_keyspace.kv.access import view
 from django_keyspace.kv.access.storage import storage_of
 from django_keyspace.store.writes.key_limit import STORED_KEY_BYTES_MAX
-from tests.kv.transactions.shop import Receipt, Stock, Ticket, discarded, outside
+from tests.kv.transactions.shop import Abort, Receipt, Stock, Ticket, discarded, outside
 from tests.support.waiting import await_condition
 
 pytestmark = pytest.mark.usefixtures("alias")
@@ -423,3 +424,36 @@ def test_a_block_skips_automatic_ids_that_are_taken(retry: bool) -> None:
     receipt = kv.atomic(retry=retry)(Receipt.objects.create)()
     assert receipt.pk > max(taken_ids)
     assert Receipt.objects.count() == 4
+
+
+@pytest.fixture
+def time_limit():
+    """A function that ends the caller as Celery's soft time limit does: by an exception from a signal handler."""
+
+    def handler(number, frame):
+        raise Abort
+
+    former_handler = signal.signal(signal.SIGTERM, handler)
+    yield lambda **arguments: signal.raise_signal(signal.SIGTERM)
+    signal.signal(signal.SIGTERM, former_handler)
+
+
+def test_an_interrupt_in_a_receiver_reaches_the_caller(time_limit):
+    kv.signals.post_save.connect(time_limit, Ticket)
+    try:
+        with pytest.raises(Abort), kv.atomic():
+            Ticket.objects.create(pk=101)
+    finally:
+        kv.signals.post_save.disconnect(time_limit, Ticket)
+    assert Ticket.objects.filter(pk=101).exists()
+
+
+def test_an_interrupt_does_not_make_a_function_run_again(time_limit):
+    @kv.atomic(retry=True)
+    def sell():
+        if not any(Ticket.objects.filter(pk=pk).exists() for pk in (101, 102)):
+            outside(lambda: Ticket.objects.create(pk=101))
+            time_limit()
+
+    with pytest.raises(Abort):
+        sell()
