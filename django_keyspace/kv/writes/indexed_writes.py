@@ -5,7 +5,8 @@ it was read, and each unique entry has the expected owner. :meth:`Writer.run` th
 
 - Outside ``kv.atomic()``, it commits the call. If a condition fails, nothing was written, and the objects are read again. A
   write of several objects then takes a turn (``turns.py``), so that busy writers cannot starve it. If it may go in parts, it
-  is retried in halves instead. A write of one object that keeps losing pauses for a random time.
+  is retried in halves instead. A write of one object that keeps losing pauses for a random time. Objects that expire meanwhile
+  are the subject of ``expiring.py``.
 - Inside ``kv.atomic()``, it adds the call to the transaction's pending writes. ``transactions/commit.py`` sends those.
 """
 
@@ -27,6 +28,7 @@ from django_keyspace.kv.attempts import pause_after_loss_s
 from django_keyspace.kv.errors import CheckViolation, ConstraintViolation
 from django_keyspace.kv.schema.index_status import IndexState
 from django_keyspace.kv.writes import commit_size
+from django_keyspace.kv.writes.expiring import split_off_expiring
 from django_keyspace.kv.writes.invalidation import Change, invalidation_of, is_watched, with_invalidation
 from django_keyspace.kv.writes.turns import FEW_OBJECTS, TURN_S_MAX, Turns, turns_to_respect, turns_to_take
 from django_keyspace.kv.writes.write_plans import Write, WritePlanner
@@ -116,6 +118,7 @@ class Writer(WritePlanner):
         storage = self.storage
         losses = 0
         attempt_began_s = 0.0
+        expiring_writes: list[Write] = []
         for _ in storage.attempts():
             call = self._atomic_call(state, writes)
             _, conditions, calls = call
@@ -155,6 +158,8 @@ class Writer(WritePlanner):
             elif has_lost_batch and not may_split:
                 attempt_s = 0.0 if len(writes) <= FEW_OBJECTS else TURN_S_MAX
                 yield from turns.take(turns_to_take(record_keys), attempt_s)
+                writes, split_off = yield from split_off_expiring(self.access, writes)
+                expiring_writes += split_off
             attempt_began_s = steady_s()
             writes = yield from self._refresh_writes(state, writes, replan=has_schema_changed)
             if not writes:
@@ -162,7 +167,18 @@ class Writer(WritePlanner):
             if has_lost_batch and may_split and len(writes) > 1:  # a busy object must not hold up the others
                 half = len(writes) // 2
                 return (yield from self._write_parts(state, [writes[:half], writes[half:]]))
+        if expiring_writes:
+            return (yield from self._write_expiring(state, expiring_writes, written_count=len(writes)))
         return len(writes)
+
+    def _write_expiring(self, state: IndexState, writes: list[Write], written_count: int) -> Steps[int]:
+        """Write those of some expiring objects that are left. Returns their number, plus that of the objects written before."""
+        with partial_write(self.storage) as progress:
+            progress.done = written_count
+            writes = yield from self._refresh_writes(state, writes, replan=True)
+            if writes:
+                progress.done += yield from self._commit(state, writes, Turns(self.storage.database), may_split=True)
+        return progress.done
 
     def _run_in_parts(self, state: IndexState, writes: list[Write], size: int) -> Steps[int]:
         parts = list(_split_into_parts(writes, size))

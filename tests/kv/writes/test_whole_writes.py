@@ -12,9 +12,9 @@ from django.db.models import F
 
 from django_keyspace import kv
 from django_keyspace.exceptions import InvalidArgument, NoSpace
-from django_keyspace.kv.writes import commit_size
+from django_keyspace.kv.writes import commit_size, expiring
 from tests.kv.transactions.shop import Abort, outside, receiving
-from tests.support.waiting import until
+from tests.support.waiting import await_condition, until
 
 pytestmark = pytest.mark.usefixtures("alias")
 Ask = Callable[..., Any]
@@ -241,3 +241,37 @@ def test_a_cancelled_deletion_sends_every_post_delete() -> None:
 
     asyncio.run(main())
     assert (announced, items.count()) == (list(range(1, 8)), 0)
+
+
+@pytest.mark.parametrize("method", ["update", "delete"])
+def test_objects_that_keep_expiring_do_not_hold_up_a_write(monkeypatch: pytest.MonkeyPatch, method: str) -> None:
+    monkeypatch.setattr(expiring, "SOON_MS", 60_000)
+    with kv.atomic():
+        for number in range(1, 151):
+            Item(100 + number).save(timeout=0.2 * number)
+
+    def await_an_expiry() -> None:
+        if items.filter(pk=1, price=0).exists():
+            count = items.count()
+            await_condition(lambda: items.count() < count)
+
+    before_commits(monkeypatch, await_an_expiry)
+    written_count = items.update(price=1) if method == "update" else items.all().delete()[0]
+    assert written_count > 50
+    assert not items.filter(price=0).exists()
+
+
+def test_a_rival_does_not_split_a_write_of_expiring_objects(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(expiring, "SOON_MS", 1_000_000)
+    Item(8).save(timeout=500)
+    rivals = [lambda: items.filter(pk=1).update(text="rival")]
+    updated_counts = []
+
+    def interfere() -> None:
+        updated_counts.append(items.filter(price=1).count())
+        if rivals:
+            rivals.pop()()
+
+    before_commits(monkeypatch, interfere)
+    assert items.update(price=1) == 8
+    assert set(updated_counts) == {0}
