@@ -65,14 +65,6 @@ def guarding_reads(cache: Any, steps: Steps[R], key: object = None) -> Steps[R]:
     return map_calls(steps, guard)
 
 
-def block_that_has_missed(cache: Any, key: object, version: Any) -> ObjectBlock | None:
-    """Return the caller's ``kv.atomic()`` block, if it has read a key of this cache and found none."""
-    block = block_that_guards(cache, key)
-    if block is None or not block.has_missed(cache._key(key, version)):
-        return None
-    return block
-
-
 def fill_missed_key(cache: Any, block: ObjectBlock, key: object, default: Any, timeout: Any, version: Any) -> Any:
     """Do ``get_or_set`` for a key that a block has missed, so that the block does not conflict with its own write.
 
@@ -101,7 +93,10 @@ async def afill_missed_key(
 
 
 def forgetting_miss(block: ObjectBlock, stored_key: bytes, default: Any) -> Callable[[], Any]:
-    """Wrap the default of a single flight. A flight calls it only if it will store the value, which is then no conflict."""
+    """Wrap a default of ``get_or_set``, so that the block does not conflict with the write of its value.
+
+    The block may have missed the key before a single flight, or during the call, as in a subclass's ``get``.
+    """
 
     def compute() -> Any:
         value = default() if callable(default) else default

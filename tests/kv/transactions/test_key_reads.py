@@ -201,3 +201,17 @@ def test_a_rivals_write_of_a_filled_key_is_a_conflict(fill, is_rival_first):
             step()
         tickets.create(pk=1)
     assert not tickets.exists()
+
+
+def test_a_subclass_that_reads_with_its_own_default_can_fill_a_key(monkeypatch):
+    own = caches["default"]
+    get = own.get
+
+    def get_with_own_default(key, default=None, version=None):
+        value = get(key, "missing", version)
+        return default if value == "missing" else value
+
+    monkeypatch.setattr(own, "get", get_with_own_default)
+    with kv.atomic():
+        tickets.create(pk=1, price=own.get_or_set("rate", lambda: 7))
+    assert tickets.get().price == 7
