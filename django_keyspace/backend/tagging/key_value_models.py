@@ -37,7 +37,9 @@ def has_tags(class_tag: str) -> bool:
 
 def needs_deadlines(meta: Any) -> bool:
     """Return whether a query must load the objects that it counts, so that the running computation expires with them."""
-    return meta.timeout is not None and computations.current() is not None and has_tags(meta.label_lower)
+    if meta.timeout is None or computations.current() is None or not has_tags(meta.label_lower):
+        return False
+    return not computations.forgo_tagged_values()
 
 
 def note_read(class_tag: str, records: Iterable[bytes] = ()) -> None:

@@ -42,6 +42,7 @@ from django_keyspace.backend.tagging.tracking import Tracker
 from django_keyspace.backend.tagging.views import Views
 from django_keyspace.checks.tags import check_tag_middleware, check_tracked_aliases
 from django_keyspace.exceptions import ConfigurationError, InvalidArgument, NotANumber
+from django_keyspace.kv.reads.results import Results
 from tests.support.postgresql import running_postgresql
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -257,6 +258,33 @@ def test_counts_expire_with_their_objects(name: str) -> None:
     Hold.objects.bulk_create(Hold(hall=number % 2) for number in range(40))
     assert cache.get_or_set("value", query, 600) == query() == expected
     assert 50 < cache.ttl("value") <= 101
+
+
+def test_a_path_that_caches_nothing_counts_without_loading() -> None:
+    tags.track()
+    Hold(hall=1).save(timeout=100)
+    should_cache = False
+    loads = []
+
+    def view(request: object) -> HttpResponse:
+        with patch.object(
+            Results, "_count_with_deadlines", autospec=True, side_effect=Results._count_with_deadlines
+        ) as spy:
+            count = Hold.objects.count()
+        loads.append(spy.called)
+        if should_cache:
+            cache.set("count", count, 600, tags=["holds"])
+        return HttpResponse()
+
+    serve = partial(tags.TagMiddleware(view), RequestFactory().get("/"))
+    serve()
+    serve()
+    should_cache = True
+    serve()
+    assert cache.get("count") is None, "it would outlast the object"
+    serve()
+    assert loads == [True, False, False, True]
+    assert 50 < cache.ttl("count") <= 101
 
 
 def test_a_model_is_a_tag_only_once_its_changes_invalidate() -> None:
