@@ -67,6 +67,7 @@ class _Outermost:
         self.commit = Commit(cache, self.transaction, retries.turns if retries else None)
         self._cache = cache
         self._retries = retries
+        self._interrupts: list[Exception] = []  # those that have come after the commit
         self._for_cache = BlockForCache(self.transaction, self.keys)
 
     def __enter__(self) -> Atomic:
@@ -109,6 +110,10 @@ class _Outermost:
             if self._may_be_due_to_rival(error):
                 self.commit._run(self.commit.verify_reads())
             return
+        with self._raising_interrupt_last():
+            self._commit()
+
+    def _commit(self) -> None:
         announcements = list(self.transaction.announcements)  # a rollback empties the list
         try:
             with self._committing():
@@ -116,11 +121,11 @@ class _Outermost:
                 self._finish(outcome)
         except UnknownOutcome as unknown:
             for announcement in announcements:
-                with _logging_errors():
+                with self._logging_errors():
                     announcement.announce(unknown)
             raise
         for announcement in announcements:
-            with _logging_errors():
+            with self._logging_errors():
                 announcement.announce()
         self._run_callbacks()
 
@@ -134,7 +139,8 @@ class _Outermost:
             if self._may_be_due_to_rival(error):
                 await self.commit._arun(self.commit.verify_reads())
             return
-        await run_to_completion(self._acommit())
+        with self._raising_interrupt_last():
+            await run_to_completion(self._acommit())
 
     async def _acommit(self) -> None:
         announcements = list(self.transaction.announcements)
@@ -144,11 +150,11 @@ class _Outermost:
                 self._finish(outcome)
         except UnknownOutcome as unknown:
             for announcement in announcements:
-                with _logging_errors():
+                with self._logging_errors():
                     await announcement.aannounce(unknown)
             raise
         for announcement in announcements:
-            with _logging_errors():
+            with self._logging_errors():
                 await announcement.aannounce()
         if self.transaction.callbacks:
             await call_in_thread(self._run_callbacks)
@@ -161,8 +167,7 @@ class _Outermost:
         except Exception as error:
             if not self.transaction.is_committed:
                 raise
-            reraise_interrupt(error)
-            logger.exception(_ERROR_AFTER_COMMIT)
+            self._note_error_after_commit(error)
         finally:
             self.transaction.end()
 
@@ -182,22 +187,37 @@ class _Outermost:
             warn_on_rollback(storage.meta.label)
 
     def _run_callbacks(self) -> None:
-        try:
-            for callback in self.transaction.callbacks:
+        for callback in self.transaction.callbacks:
+            try:
                 callback()
+            except Exception as error:
+                error.add_note("The kv.atomic() block was committed before this error.")
+                if not is_from_signal_handler(error):
+                    raise
+                self._interrupts.append(error)
+
+    @contextmanager
+    def _logging_errors(self) -> Iterator[None]:
+        """Log the error of a receiver or an invalidation. If it were raised, the caller would take the block for failed."""
+        try:
+            yield
         except Exception as error:
-            error.add_note("The kv.atomic() block was committed before this error.")
-            raise
+            self._note_error_after_commit(error)
 
+    def _note_error_after_commit(self, error: Exception) -> None:
+        if is_from_signal_handler(error):
+            self._interrupts.append(error)
+        else:
+            logger.error(_ERROR_AFTER_COMMIT, exc_info=error)
 
-@contextmanager
-def _logging_errors() -> Iterator[None]:
-    """Log the error of a receiver or an invalidation. If it were raised, the caller would take the block for failed."""
-    try:
-        yield
-    except Exception as error:
-        reraise_interrupt(error)
-        logger.exception(_ERROR_AFTER_COMMIT)
+    @contextmanager
+    def _raising_interrupt_last(self) -> Iterator[None]:
+        """Raise an interrupt, such as Celery's soft time limit, only once the commit's invalidations and jobs have been sent."""
+        try:
+            yield
+        finally:
+            if self._interrupts:
+                raise self._interrupts[0]
 
 
 class _Inner:

@@ -438,14 +438,18 @@ def time_limit():
     signal.signal(signal.SIGTERM, former_handler)
 
 
-def test_an_interrupt_in_a_receiver_reaches_the_caller(time_limit):
+def test_an_interrupt_in_a_receiver_reaches_the_caller_after_all_that_follows_the_commit(time_limit):
+    called = []
     kv.signals.post_save.connect(time_limit, Ticket)
     try:
         with pytest.raises(Abort), kv.atomic():
             Ticket.objects.create(pk=101)
+            kv.on_commit(time_limit, robust=True)
+            kv.on_commit(lambda: called.append("callback"))
     finally:
         kv.signals.post_save.disconnect(time_limit, Ticket)
     assert Ticket.objects.filter(pk=101).exists()
+    assert called == ["callback"]
 
 
 def test_an_interrupt_does_not_make_a_function_run_again(time_limit):
