@@ -168,6 +168,7 @@ class Writer(WritePlanner):
                 half = len(writes) // 2
                 return (yield from self._write_parts(state, [writes[:half], writes[half:]]))
         if expiring_writes:
+            yield from turns.release()  # it is still held if no lasting object was left to commit
             return (yield from self._write_expiring(state, expiring_writes, written_count=len(writes)))
         return len(writes)
 

@@ -13,6 +13,7 @@ from django.db.models import F
 from django_keyspace import kv
 from django_keyspace.exceptions import InvalidArgument, NoSpace
 from django_keyspace.kv.writes import commit_size, expiring
+from django_keyspace.kv.writes.turns import Turns
 from tests.kv.transactions.shop import Abort, outside, receiving
 from tests.support.waiting import await_condition, until
 
@@ -275,3 +276,15 @@ def test_a_rival_does_not_split_a_write_of_expiring_objects(monkeypatch: pytest.
     before_commits(monkeypatch, interfere)
     assert items.update(price=1) == 8
     assert set(updated_counts) == {0}
+
+
+def test_a_write_gives_up_its_turn_before_it_writes_expiring_objects(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(expiring, "SOON_MS", 1_000_000)
+    items.bulk_create([Item(8), Item(9)], timeout=500)
+    Item(10).save(timeout=1)
+    waited_for = []
+    wait_for = Turns.wait_for
+    monkeypatch.setattr(Turns, "wait_for", lambda self, key: waited_for.append(key) or wait_for(self, key))
+    before_commits(monkeypatch, lambda: await_condition(lambda: not items.filter(pk=10).exists()))
+    assert items.filter(pk__gte=8).update(price=1) == 2
+    assert waited_for == []
