@@ -18,6 +18,8 @@ from typing import Any, Final, TypeVar
 from asgiref.sync import sync_to_async
 from django.core.cache.backends.base import BaseCache
 
+from django_keyspace.backend.direct_writes import allowing_direct_writes
+
 Cache = TypeVar("Cache", bound=type)
 
 _KEY_MAKERS: Final = ("make_key", "validate_key", "make_and_validate_key")
@@ -55,7 +57,7 @@ def adapt(cls: Any) -> None:
     # it reads, so it has to be called.
     for name, reread in (("get", "_reread"), ("aget", "_areread")):
         if _overrides_first_but_not_second(cls, name, reread):
-            setattr(cls, reread, _always_reading(getattr(cls, name)))
+            setattr(cls, reread, _always_reading(getattr(cls, name), is_async=name == "aget"))
 
 
 def is_method_of(method: object, function: object) -> bool:
@@ -145,13 +147,21 @@ def _calling_inverse(method: Callable[..., Any], inverse: str) -> Callable[..., 
     return call_inverse
 
 
-def _always_reading(get: Callable[..., Any]) -> Callable[..., Any]:
-    """Return a replacement for the cache's ``_reread`` or ``_areread`` that always calls this ``get`` or ``aget``."""
+def _always_reading(get: Callable[..., Any], *, is_async: bool) -> Callable[..., Any]:
+    """Return a replacement for the cache's ``_reread`` or ``_areread`` that always calls this ``get`` or ``aget``.
+
+    As with the cache's own methods, a ``kv.atomic()`` block does not depend on this read.
+    """
 
     def reread(self: Any, key: Any, default: Any, version: Any, refill: object) -> Any:
-        return get(self, key, default, version)
+        with allowing_direct_writes():
+            return get(self, key, default, version)
 
-    return reread
+    async def areread(self: Any, key: Any, default: Any, version: Any, refill: object) -> Any:
+        with allowing_direct_writes():
+            return await get(self, key, default, version)
+
+    return areread if is_async else reread
 
 
 def _calling_sync_in_thread(async_method: Callable[..., Any], name: str) -> Callable[..., Any]:

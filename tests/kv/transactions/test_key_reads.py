@@ -10,6 +10,7 @@ from django.contrib.sessions.backends.cache import SessionStore
 from django.core.cache import cache, caches
 
 from django_keyspace import kv
+from django_keyspace.backend import KeyspaceCache
 from django_keyspace.exceptions import ConditionFailed, NotSupported
 from tests.kv.transactions.shop import Ticket, outside
 
@@ -215,3 +216,21 @@ def test_a_subclass_that_reads_with_its_own_default_can_fill_a_key(monkeypatch):
     with kv.atomic():
         tickets.create(pk=1, price=own.get_or_set("rate", lambda: 7))
     assert tickets.get().price == 7
+
+
+class CacheWithOwnGet(KeyspaceCache):
+    def get(self, *args, **kwargs):
+        return super().get(*args, **kwargs)
+
+
+def test_a_block_can_invalidate_what_a_subclass_has_just_memoized(settings):
+    settings.CACHES = settings.CACHES | {
+        "default": settings.CACHES["default"] | {"BACKEND": f"{__name__}.CacheWithOwnGet"}
+    }
+    doubled = cache.memoize()(double)
+    with kv.atomic():
+        tickets.create(pk=doubled(2))
+        assert asyncio.run(cache.aget_or_set(doubled.cache_key(3), lambda: 6)) == 6
+        doubled.invalidate(2)
+        doubled.invalidate(3)
+    assert tickets.count() == 1
