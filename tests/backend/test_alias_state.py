@@ -8,6 +8,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from asgiref.sync import async_to_sync
@@ -17,7 +18,7 @@ from django_keyspace._platform import count_open_files
 from django_keyspace.backend import DurableCache, KeyspaceCache, alias_state
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError
 from django_keyspace.operations.status_codes import Status, status_of_error
-from django_keyspace.store import open_store
+from django_keyspace.store import Store, open_store
 from tests.support.waiting import await_condition
 
 
@@ -106,6 +107,9 @@ def test_a_folder_changes_to_commit_beside_writing_threads(store_folder: Path) -
         make(store_folder, durability="commit").set("page", 1)
     assert sorted(count.result() for count in counts) == list(range(1, 301))
     assert open_store(store_folder)._opened().options.durability == "commit"
+    with patch.object(Store, "protect_commits") as further_sync:
+        durable.set("order", 1)
+    assert not further_sync.called
 
 
 def test_a_conflict_of_store_options_is_told_in_the_words_of_the_settings(store_folder: Path) -> None:

@@ -137,6 +137,7 @@ class Store(WritableStore):
 
     def __init__(self, path: str, options: StoreOptions) -> None:
         self._deletion_guard = DeletionGuard()
+        self.are_all_commits_synced = options.durability == "commit"
         super().__init__(path, options)
 
     def _reset(self) -> None:
@@ -183,6 +184,9 @@ class Store(WritableStore):
         # Another thread may have begun to open the file again, with the former options.
         self.handle.wait_for_opening()
         self.shutdown()
+        if self.counters.commits:  # the writer of one of these may be about to ask whether it needs a sync
+            self.protect_commits()
+        self.are_all_commits_synced = True
 
     def _watch_checkpoints(self) -> None:
         """Start the upkeep of a store that has checkpoints, even in a process that only reads: its writers may be gone."""
