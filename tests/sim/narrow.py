@@ -52,5 +52,11 @@ class Narrow(Search):
         return near, is_enough
 
 
-SEARCHES: Final[Sequence[type[Search]]] = (Narrow, Search)
+class Wide(Narrow):
+    """A second attempt. Where the narrow search has dropped the right candidate, the complete one may not finish at all."""
+
+    kept, enough_steps = 200, 1000
+
+
+SEARCHES: Final[Sequence[type[Search]]] = (Narrow, Wide, Search)
 """One after the other, until one finds an order; the last one knows that there is none."""
