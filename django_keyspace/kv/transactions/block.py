@@ -13,7 +13,7 @@ from typing import Any, Final, TypeVar, cast, overload
 
 from asgiref.sync import iscoroutinefunction
 
-from django_keyspace._utils.interrupts import is_from_signal_handler, reraise_interrupt
+from django_keyspace._utils.interrupts import is_from_signal_handler
 from django_keyspace._utils.quoting import shown
 from django_keyspace.backend.aliases import keyspace_cache
 from django_keyspace.backend.batch import Atomic
@@ -187,14 +187,12 @@ class _Outermost:
             warn_on_rollback(storage.meta.label)
 
     def _run_callbacks(self) -> None:
-        for callback in self.transaction.callbacks:
-            try:
+        try:
+            for callback in self.transaction.callbacks:
                 callback()
-            except Exception as error:
-                error.add_note("The kv.atomic() block was committed before this error.")
-                if not is_from_signal_handler(error):
-                    raise
-                self._interrupts.append(error)
+        except Exception as error:
+            error.add_note("The kv.atomic() block was committed before this error.")
+            raise
 
     @contextmanager
     def _logging_errors(self) -> Iterator[None]:
@@ -212,12 +210,15 @@ class _Outermost:
 
     @contextmanager
     def _raising_interrupt_last(self) -> Iterator[None]:
-        """Raise an interrupt, such as Celery's soft time limit, only once the commit's invalidations and jobs have been sent."""
+        """Raise a receiver's interrupt, such as Celery's soft time limit, only after the invalidations and callbacks."""
         try:
             yield
-        finally:
+        except Exception as later_error:
             if self._interrupts:
-                raise self._interrupts[0]
+                raise self._interrupts[0] from later_error
+            raise
+        if self._interrupts:
+            raise self._interrupts[0]
 
 
 class _Inner:
@@ -426,6 +427,5 @@ def on_commit(func: Callable[[], object], using: str | None = None, robust: bool
 def _call_and_log(function: Callable[[], object]) -> None:
     try:
         function()
-    except Exception as error:
-        reraise_interrupt(error)
+    except Exception:
         logger.exception("%r has failed in kv.on_commit().", function)

@@ -444,12 +444,19 @@ def test_an_interrupt_in_a_receiver_reaches_the_caller_after_all_that_follows_th
     try:
         with pytest.raises(Abort), kv.atomic():
             Ticket.objects.create(pk=101)
-            kv.on_commit(time_limit, robust=True)
             kv.on_commit(lambda: called.append("callback"))
     finally:
         kv.signals.post_save.disconnect(time_limit, Ticket)
     assert Ticket.objects.filter(pk=101).exists()
     assert called == ["callback"]
+
+
+def test_an_interrupt_in_a_callback_skips_the_later_ones(time_limit):
+    called = []
+    with pytest.raises(Abort), kv.atomic():
+        kv.on_commit(time_limit)
+        kv.on_commit(lambda: called.append("ship"))
+    assert called == []
 
 
 def test_an_interrupt_does_not_make_a_function_run_again(time_limit):
