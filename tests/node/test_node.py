@@ -8,7 +8,7 @@ import socket
 import subprocess
 import sys
 import threading
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
@@ -325,15 +325,23 @@ def test_more_writes_in_flight_than_one_connection_may_have(raw: Any) -> None:
 @pytest.mark.skipif(not Path("/proc/self/fd").exists(), reason="counts descriptors in /proc")
 def test_disconnected_clients_leave_no_state(shared_node: RunningNode, raw: Any, engine: RemoteEngine) -> None:
     engine.execute("exists", 0, b"k")
-    folder = f"/proc/{shared_node.pid}/fd"
-    before = len(os.listdir(folder))
+
+    def open_sockets() -> set[str]:
+        targets = set()
+        for link in Path(f"/proc/{shared_node.pid}/fd").iterdir():
+            with suppress(FileNotFoundError):
+                targets.add(os.readlink(link))
+        return {target for target in targets if target.startswith("socket:")}
+
+    # A count would not do, since the node may still be closing the connections of an earlier test.
+    before = open_sockets()
     clients = [RawClient(shared_node.address, hello=number % 2 == 0) for number in range(100)]
-    assert await_condition(lambda: len(os.listdir(folder)) >= before + 100)
+    assert await_condition(lambda: len(open_sockets() - before) >= 100)
     for number, client in enumerate(clients):
         if number % 3 == 0:
             client.socket.sendall(b"\x00\x00\x10\x00half a frame")
         client.close()
-    assert await_condition(lambda: len(os.listdir(folder)) <= before)
+    assert await_condition(lambda: open_sockets() <= before)
 
 
 @pytest.mark.slow
