@@ -121,7 +121,13 @@ def test_only_finished_tasks_expire(site: Site, shop: Any) -> None:
 
 
 @pytest.mark.parametrize(("how", "error_class"), [("raise", KeyError), ("exit", SystemExit), ("shout", ValueError)])
-def test_a_failure_is_stored_and_logged(shop: Any, caplog: Any, how: str, error_class: type) -> None:
+def test_a_failure_is_stored_and_logged(
+    shop: Any, caplog: Any, monkeypatch: pytest.MonkeyPatch, how: str, error_class: type
+) -> None:
+    # The log must stay out of the test's report, because pytest-xdist cannot send a lone surrogate.
+    logger = logging.getLogger("django.tasks")
+    monkeypatch.setattr(logger, "propagate", False)
+    monkeypatch.setattr(logger, "handlers", [caplog.handler])
     result = shop.misbehave.enqueue(how)
     assert [attempt.status for attempt in run_tasks()] == [status_of(result)] == ["FAILED"]
     (error,) = result.errors
