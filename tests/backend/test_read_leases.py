@@ -25,8 +25,9 @@ from django_keyspace.backend.alias_state import forget_alias_states
 from django_keyspace.backend.values.read_cache import shared_read_cache
 from django_keyspace.client import copies
 from django_keyspace.client.leased_engine import LeasedEngine
-from django_keyspace.client.witnesses import Witnesses
+from django_keyspace.client.sync_pool import BlockingPool
 from django_keyspace.exceptions import ForeignStore, KeyspaceError, NoSpace
+from django_keyspace.protocol.link import ClaimRequest
 from django_keyspace.store import forget_store, open_store
 from django_keyspace.testing import running_cluster, running_node
 from django_keyspace.tools.targets import target_from
@@ -291,14 +292,19 @@ def test_the_grant_of_an_unconfirmed_leader_is_not_used(monkeypatch: pytest.Monk
         blocking = cache._alias_state.safe_engine._blocking
         await_condition(lambda: other.get("missing") is None and blocking.witnesses.confirmed)
         make_popular(cache, lambda: cache.get("k"))
-        leader = blocking._pools[blocking._cluster.leader]
-        ask, refusals = leader.ask, []
+        ask, refusals = BlockingPool.ask, []
 
-        def ask_without_lease_on_repeat(asked: Any, **options: Any) -> Any:
-            return ask(asked, **options) if "check_connection" in options else ask(asked)
+        def ask_for_leases_only_with_claims(pool: BlockingPool, asked: Any, extra: Any = None, **options: Any) -> Any:
+            # Without a claim, as when a witness has no connection, the leader asks a majority, and its grant is valid.
+            return ask(pool, asked, extra=extra if isinstance(extra, ClaimRequest) else None, **options)
 
-        monkeypatch.setattr(leader, "ask", ask_without_lease_on_repeat)
-        monkeypatch.setattr(Witnesses, "accepts", lambda *arguments: refusals.append(1))
+        def refuse(claim: Any, *arguments: Any) -> bool:
+            if claim is not None:
+                refusals.append(claim)
+            return False
+
+        monkeypatch.setattr(BlockingPool, "ask", ask_for_leases_only_with_claims)
+        monkeypatch.setattr(blocking.witnesses, "accepts", refuse)
         await_condition(lambda: cache.get("k") and refusals)
         assert not any(is_from_memory(cache, lambda: cache.get("k")) for _ in range(50))
 
