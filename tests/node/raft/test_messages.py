@@ -63,7 +63,7 @@ MESSAGES = st.one_of(
     st.builds(VoteResponse, *ADDRESS, st.booleans(), NUMBERS),
     appends(),
     st.builds(AppendResponse, *ADDRESS, st.booleans(), NUMBERS, NUMBERS, NUMBERS),
-    st.builds(Heartbeat, *ADDRESS, NUMBERS, NUMBERS, NUMBERS),
+    st.builds(Heartbeat, *ADDRESS, NUMBERS, NUMBERS, NUMBERS, NUMBERS),
     st.builds(HeartbeatResponse, *ADDRESS, NUMBERS, NUMBERS),
     st.builds(SnapshotRequest, *ADDRESS, st.builds(SnapshotMeta, NUMBERS, NUMBERS, memberships())),
     st.builds(TimeoutNow, *ADDRESS),

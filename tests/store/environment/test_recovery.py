@@ -10,7 +10,7 @@ from typing import Any
 
 import lmdb
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from django_keyspace.store import Store, clock
@@ -18,8 +18,10 @@ from django_keyspace.store.environment.environment import META_FORMAT, META_FORM
 from django_keyspace.store.environment.recovery import MaskedTransaction
 from django_keyspace.store.files import page_check
 from django_keyspace.store.files.folder import DATA_FILE
+from django_keyspace.store.records.record import flags_and_revision, with_deadline
 from django_keyspace.store.repair import startup
 from django_keyspace.store.stores.read_only import ReadOnlyStore
+from django_keyspace.store.tables.expiry import index_deadline
 from django_keyspace.store.tables.write_transaction import WriteContext
 from django_keyspace.store.writes.apply import apply
 from tests.store import strategies
@@ -162,10 +164,14 @@ def outcomes(store: Store, calls: list[Any], *, expire_first: bool) -> list[Any]
     txn = environment.begin(write=True)
     context = WriteContext(txn, environment, strategies.START_MS, 2**52)
     if expire_first:
-        for handle in environment.databases.values():
+        long_ago_ms = 1
+        for database, handle in environment.databases.items():
             for key, record in list(txn.cursor(handle)):
-                if record[1] & strategies.EVICTABLE:
-                    txn.put(key, record[:14] + (1).to_bytes(8, "little") + record[22:], db=handle)
+                flags, revision = flags_and_revision(record)
+                if flags & strategies.EVICTABLE:
+                    index_deadline(context, database, key, long_ago_ms)
+                    # The header names no bucket, since an overwrite would keep it, and listings show the header.
+                    txn.put(key, with_deadline(record, revision, long_ago_ms, bucket=0), db=handle)
     else:
         context.txn = MaskedTransaction(txn, environment.recovery)
     try:
@@ -184,6 +190,7 @@ def test_every_operation_treats_dropped_records_as_expired(tmp_path: Path) -> No
     cut_power(store)
 
     @settings(max_examples=400, deadline=None)
+    @example([("count", 0, b"a", b"", False, True, 0)])  # its fast path relies on the deadline index
     @given(st.lists(strategies.writes | strategies.reads | strategies.blocks, max_size=4))
     def compare(calls: list[Any]) -> None:
         assert outcomes(store, calls, expire_first=False) == outcomes(store, calls, expire_first=True)
