@@ -111,8 +111,8 @@ def pytest_collection_finish() -> None:
     gc.freeze()
 
 
-# The same examples in every run, however slow the machine: a run that fails can be run again. New examples are looked for with
-# --hypothesis-profile=explore.
+# The same examples in every run, however slow the machine: a run that fails can be run again. Another release of Hypothesis
+# draws other examples, so a test must hold for all that its strategies allow. Try new ones with --hypothesis-profile=explore.
 settings.register_profile(
     "steady", deadline=None, derandomize=True, database=None, suppress_health_check=[HealthCheck.too_slow]
 )

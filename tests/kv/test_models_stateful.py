@@ -224,8 +224,6 @@ def test_random_operations(place: Place) -> None:
         max_examples=50 if is_local else 12,
         stateful_step_count=25 if is_local else 15,
         deadline=None,
-        derandomize=True,
-        database=None,
         suppress_health_check=list(HealthCheck),
     )
     with override_settings(CACHES=settings_of(place)):

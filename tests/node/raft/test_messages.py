@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from hypothesis import HealthCheck, given, settings
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from django_keyspace.node.raft import (
@@ -32,7 +32,7 @@ from django_keyspace.node.raft import (
     to_wire,
 )
 
-STEADY = settings(max_examples=60, deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow])
+FEW_EXAMPLES = settings(max_examples=60)
 NUMBERS = st.integers(0, 2**63 - 1)
 NODES = st.text(min_size=1, max_size=8)
 ADDRESS = (NODES, NODES, NUMBERS)
@@ -83,7 +83,7 @@ def as_lists(value: Any) -> Any:
 
 
 @pytest.mark.slow
-@STEADY
+@FEW_EXAMPLES
 @given(message=MESSAGES)
 def test_rule_51_messages_round_trip(message: Message) -> None:
     wire = to_wire(message)
@@ -102,7 +102,7 @@ GARBAGE = st.recursive(
 )
 
 
-@STEADY
+@FEW_EXAMPLES
 @given(message=MESSAGES, position=st.integers(0, 7), value=GARBAGE)
 def test_rule_51_a_wrong_field_is_refused_or_harmless(message: Message, position: int, value: Any) -> None:
     wire = to_wire(message)
@@ -115,7 +115,7 @@ def test_rule_51_a_wrong_field_is_refused_or_harmless(message: Message, position
 
 
 @pytest.mark.slow
-@STEADY
+@FEW_EXAMPLES
 @given(value=GARBAGE)
 def test_rule_51_garbage_is_refused(value: Any) -> None:
     try:
@@ -167,7 +167,7 @@ def test_rule_51_membership_is_validated_on_arrival(data: bytes) -> None:
 
 
 @pytest.mark.slow
-@STEADY
+@FEW_EXAMPLES
 @given(membership=memberships())
 def test_membership_round_trips_through_an_entry(membership: Membership) -> None:
     assert membership_from_bytes(membership.to_bytes()) == membership

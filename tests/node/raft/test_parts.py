@@ -6,7 +6,7 @@ import itertools
 import random
 
 import pytest
-from hypothesis import HealthCheck, given, settings
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from django_keyspace.node.raft import (
@@ -36,12 +36,12 @@ from django_keyspace.node.raft.quorum import Outcome, majority, outcome, reached
 from .bench import Bench
 from .storage import MemoryStorage
 
-STEADY = settings(max_examples=50, deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow])
+FEW_EXAMPLES = settings(max_examples=50)
 
 # --- Majorities -------------------------------------------------------------------------------------------------------
 
 
-@STEADY
+@FEW_EXAMPLES
 @given(values=st.lists(st.integers(0, 9), max_size=7))
 def test_highest_value_reached_by_a_majority(values: list[int]) -> None:
     reached = reached_by_majority(values)
@@ -128,7 +128,7 @@ def test_history_follows_the_log() -> None:
 # --- The log against a model ------------------------------------------------------------------------------------------
 
 
-@STEADY
+@FEW_EXAMPLES
 @given(seed=st.integers(0, 2**32))
 def test_log_is_like_a_list(seed: int) -> None:
     """Appends, truncations, late writes and compaction in any order; every question is answered as a list would."""
