@@ -18,6 +18,7 @@ from django_keyspace.node.journal.records import (
     ENTRY_HEAD,
     INDEX,
     PAIR,
+    SECTOR_BYTES,
     Kind,
     Record,
     Scan,
@@ -221,6 +222,9 @@ class Recovery:
 
         The last process may have died between writing and syncing that batch. Then the batch exists only in the page cache,
         where after a failed sync no later sync would write it. Its content is valid, so it counts once it is durable.
+
+        The same goes for the zeros after it, under which the disk may still hold a refused batch. So they are written too,
+        up to the end of their first sector, which makes such a batch a torn one.
         """
         tail = self._state.tail
         used_end = used_bytes(data)
@@ -228,7 +232,8 @@ class Recovery:
             file.write_at(tail.end, bytes(used_end - tail.end))
         last_batch = tail.batches[-1]
         batch_offset, _ = last_batch[0]
-        file.write_at(batch_offset, data[batch_offset : tail.end])
+        zero_bytes = min(SECTOR_BYTES - tail.end % SECTOR_BYTES, len(data) - tail.end)
+        file.write_at(batch_offset, data[batch_offset : tail.end] + bytes(zero_bytes))
         file.sync()
         self._segments.sync()
 

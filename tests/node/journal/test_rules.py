@@ -10,7 +10,7 @@ import pytest
 from django_keyspace.exceptions import DamagedJournal, DiskFailed, NoSpace
 from django_keyspace.node.io.disk import read_file
 from django_keyspace.node.journal import Batch, Journal
-from django_keyspace.node.journal.records import SECTOR_BYTES, SegmentHead, encode, header_at
+from django_keyspace.node.journal.records import ALIGNMENT, SECTOR_BYTES, SegmentHead, encode, header_at
 from django_keyspace.node.raft.messages import SnapshotMeta
 from django_keyspace.node.raft.storage import HardState
 from tests.node.journal.helpers import MEMBERS, append, compact, log_of, open_journal, segment_names, sim_disk
@@ -321,6 +321,27 @@ def test_rule_42_unsynced_pages_are_rewritten_after_a_failed_sync() -> None:
         assert [e.index for e in seen] == [1, 2, 3]
         disk.crash()
         assert log_of(reopen(disk)) == seen
+
+
+@pytest.mark.parametrize("entry_bytes", range(0, SECTOR_BYTES, ALIGNMENT))  # the log ends at each position in a sector
+def test_rule_42_a_refused_write_stays_erased_after_a_failed_sync(entry_bytes: int) -> None:
+    """The zeros over a refused vote are only in the page cache, and a power cut would bring the vote back."""
+    for seed in range(30):
+        disk = sim_disk(seed)
+        journal = open_journal(disk)
+        append(journal, 1, 1, data=b"z" * entry_bytes)
+        acknowledged = journal.hard_state()
+        vote = Batch(HardState(2, "n3", 0))
+        disk.fail("enospc")
+        with pytest.raises(NoSpace):
+            journal.append([vote])
+        disk.fail("eio_sync")
+        with pytest.raises(DiskFailed):
+            journal.append([vote])
+        disk.kill()
+        assert reopen(disk).hard_state() == acknowledged
+        disk.crash()
+        assert reopen(disk).hard_state() == acknowledged
 
 
 def test_rule_42_failed_sync_at_startup_is_fatal() -> None:
