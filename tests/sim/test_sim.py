@@ -18,8 +18,11 @@ from tests.sim.world import Life, Violated, World
 CHUNK = 6
 CHUNKS = 6
 """So many times so many seeds, of all profiles."""
-RICH_SEEDS = range(1000, 1600)
-"""Seeds of the full mix and the aimed one. They are run until every kind of fault has happened."""
+RICH_SEEDS = [*range(1500, 1600), *range(1000, 1500)]
+"""Seeds of the full mix and the aimed one. They are run until every kind of fault has happened.
+
+Seed 1500 comes first, because it has the rarest kind: ``overlap:entries_behind_refused_replacement``.
+"""
 
 
 @pytest.mark.slow
