@@ -223,8 +223,8 @@ class Recovery:
         The last process may have died between writing and syncing that batch. Then the batch exists only in the page cache,
         where after a failed sync no later sync would write it. Its content is valid, so it counts once it is durable.
 
-        The same goes for the zeros after it, under which the disk may still hold a refused batch. So they are written too,
-        up to the end of their first sector, which makes such a batch a torn one.
+        The zeros that erased a refused batch may also exist only in the page cache. So the rest of the sector in which the
+        next batch begins is zeroed too. That erases the refused batch's first header, and a power cut cannot bring it back.
         """
         tail = self._state.tail
         used_end = used_bytes(data)
@@ -232,7 +232,9 @@ class Recovery:
             file.write_at(tail.end, bytes(used_end - tail.end))
         last_batch = tail.batches[-1]
         batch_offset, _ = last_batch[0]
-        zero_bytes = min(SECTOR_BYTES - tail.end % SECTOR_BYTES, len(data) - tail.end)
+        rest_of_sector_bytes = SECTOR_BYTES - tail.end % SECTOR_BYTES  # a whole sector if the next batch begins one
+        rest_of_file_bytes = len(data) - tail.end
+        zero_bytes = min(rest_of_sector_bytes, rest_of_file_bytes)
         file.write_at(batch_offset, data[batch_offset : tail.end] + bytes(zero_bytes))
         file.sync()
         self._segments.sync()
