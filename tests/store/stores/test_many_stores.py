@@ -33,11 +33,13 @@ def test_unused_stores_are_closed(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
 def test_a_store_whose_folder_is_gone_keeps_no_thread(tmp_path: Path) -> None:
     store = open_store(tmp_path / "store", small_options())
     put(store, b"k")
+    await_condition(lambda: store._maintenance.is_running)  # a write starts the thread, but does not wait for it
     thread = store._maintenance._thread
     assert thread is not None and thread.is_alive()
     shutil.rmtree(tmp_path / "store")
     await_condition(lambda: not thread.is_alive())
     assert not store.is_open
     put(store, b"k", b"new")
-    assert got(store, b"k") == b"new" and store._maintenance.is_running
+    assert got(store, b"k") == b"new"
+    await_condition(lambda: store._maintenance.is_running)
     forget_store(store)
