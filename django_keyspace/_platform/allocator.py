@@ -29,7 +29,7 @@ def keep_freed_memory() -> None:
         import ctypes
 
         mallopt = ctypes.CDLL(None).mallopt
-    except (ImportError, OSError, AttributeError):
+    except ImportError, OSError, AttributeError:
         return  # Python was built without ctypes, or libc has no mallopt
     # Blocks below the first threshold come from the heap. The heap shrinks only if more than the second is free.
     mallopt(_M_MMAP_THRESHOLD, BLOCK_BYTES_MAX)

@@ -68,7 +68,7 @@ def _load_sync_file_range() -> Callable[[int, int, int], int] | None:
         import ctypes
 
         call = ctypes.CDLL(None, use_errno=True).sync_file_range
-    except (ImportError, OSError, AttributeError):
+    except ImportError, OSError, AttributeError:
         return None
     call.argtypes = ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctypes.c_uint
     return lambda *arguments: ctypes.get_errno() if call(*arguments, _SYNC_FILE_RANGE_WRITE_AND_WAIT) else 0

@@ -16,7 +16,7 @@ def require_permission(path: str) -> None:
         os.stat(os.path.join(path, os.curdir))  # needs the permission to enter the path, if that is a folder
     except PermissionError as error:
         raise ConfigurationError(denied_sentence(path, error)) from error
-    except (OSError, ValueError):
+    except OSError, ValueError:
         pass  # the caller reports a missing path in its own words
 
 

@@ -81,5 +81,5 @@ def entry_config(alias: str) -> Config | None:
     entry: Mapping[str, Any] = settings.CACHES[alias]
     try:
         return make_config(entry.get("LOCATION", ""), native_options(entry))
-    except (ConfigurationError, ImproperlyConfigured, ImportError):
+    except ConfigurationError, ImproperlyConfigured, ImportError:
         return None

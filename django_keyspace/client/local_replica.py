@@ -487,7 +487,7 @@ def is_on_this_host(endpoint: Endpoint) -> bool:
     """Return True if an address belongs to this host."""
     try:
         addresses = look_up(endpoint.host, steady_s() + ASK_TIMEOUT_MS / 1000)
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return False
     for address in addresses:
         try:

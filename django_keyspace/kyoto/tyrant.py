@@ -212,7 +212,7 @@ class TokyoTyrant(Client):
         stored_key = self._stored_key(self._default_db, key, for_write=True)
         try:
             total = self._run_write(operation, self._default_db, stored_key, delta, default, None, 0)
-        except (NotANumber, NumberOverflow):
+        except NotANumber, NumberOverflow:
             self._error = REFUSED
             return None
         self._error = SUCCESS
@@ -477,7 +477,7 @@ class TokyoTyrant(Client):
         try:
             for command_arguments in argument_lists:
                 results = self._run_steps(self._misc.run(cmd, list(command_arguments)))
-        except (Refused, WrongType):
+        except Refused, WrongType:
             return None
         self._error = SUCCESS
         if decode_values and cmd != "error":

@@ -52,7 +52,7 @@ def confirm(warning: str, *, yes: bool, may_prompt: bool = True) -> None:
         sys.stderr.flush()
     try:
         reply = input().strip().lower() if may_prompt else ""
-    except (EOFError, OSError, RuntimeError):
+    except EOFError, OSError, RuntimeError:
         reply = ""
     if reply != "yes":
         raise CommandError(

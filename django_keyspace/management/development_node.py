@@ -38,5 +38,5 @@ def used_databases(folder: Path) -> set[int]:
         finally:
             if target.store is not None:
                 forget_store(target.store)
-    except (CommandError, KeyspaceError, OSError):  # keyspace_copy will explain the error
+    except CommandError, KeyspaceError, OSError:  # keyspace_copy will explain the error
         return set(range(DATABASES_DEFAULT))

@@ -41,7 +41,7 @@ def passes_fast_check(call: Any, limits: Limits) -> bool:
     """
     try:
         return _FAST_CHECKS[call[0]](call, limits)
-    except (LookupError, TypeError, ValueError):  # another operation, or another number of arguments
+    except LookupError, TypeError, ValueError:  # another operation, or another number of arguments
         return False
 
 

@@ -159,7 +159,7 @@ class Interpreter:
             # The prelude runs the request. It calls ask() for each db method, and fetch() for a library file that the
             # index names.
             final_frame: bytes = runtime.execute(self._prelude, ask, self.fetch, self.index, request, seed)
-        except (lua.LuaMemoryError, MemoryError):
+        except lua.LuaMemoryError, MemoryError:
             return b"Xlimit\0not enough memory"
         except lua.LuaError as error:
             return b"Xfailed\0" + str(error).encode(errors="replace")[:1000]
@@ -193,7 +193,7 @@ def _limit(resource: Any, name: str, soft: int, hard: int) -> None:
         soft, hard = min(soft, current_hard), min(hard, current_hard)
     try:
         resource.setrlimit(resource_id, (soft, hard))
-    except (OSError, ValueError):  # the other limits still apply
+    except OSError, ValueError:  # the other limits still apply
         return
 
 
@@ -210,7 +210,7 @@ def enter_sandbox(memory_bytes_max: int) -> None:
     try:
         with open("/proc/self/statm", "rb") as file:
             used_bytes = int(file.read().split()[0]) * resource.getpagesize()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         pass
     if used_bytes:
         # The factor leaves room for the frames on their way in and out, in addition to Lua's memory.
@@ -241,7 +241,7 @@ def load_prctl() -> Any:
         import ctypes
 
         prctl = ctypes.CDLL(None, use_errno=True).prctl
-    except (ImportError, OSError, AttributeError):
+    except ImportError, OSError, AttributeError:
         return None
     prctl.argtypes = [ctypes.c_int, ctypes.c_ulong, ctypes.c_void_p, ctypes.c_ulong, ctypes.c_ulong]
     return prctl

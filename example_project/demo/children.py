@@ -97,7 +97,7 @@ class Child:
         try:
             self._process.send_signal(END_SIGNAL)
             self._process.wait(timeout_s)
-        except (subprocess.TimeoutExpired, OSError):  # without a console, Windows cannot send the signal
+        except subprocess.TimeoutExpired, OSError:  # without a console, Windows cannot send the signal
             self._process.kill()
             self._process.wait()
 

@@ -109,7 +109,7 @@ def _save(form: BookmarkForm) -> bool:
         return False
     try:
         form.save()
-    except (kv.Conflict, kv.DuplicateValue):
+    except kv.Conflict, kv.DuplicateValue:
         return False  # Another request wrote after the form was validated.
     return True
 

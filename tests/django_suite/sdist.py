@@ -155,7 +155,7 @@ def _is_intact(home: Path) -> bool:
         return all(
             hashlib.sha256((home / name).read_bytes()).hexdigest() == wanted for name, wanted in checksums.items()
         )
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 

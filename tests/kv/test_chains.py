@@ -61,7 +61,7 @@ def differences(model: Any, seed: int) -> Iterator[str]:
     for statement in program:
         try:
             theirs = outcome(Table, statement)
-        except (DatabaseError, FieldError, ValueError):  # the last for the year 0
+        except DatabaseError, FieldError, ValueError:  # the last for the year 0
             refused += 1
             continue
         try:

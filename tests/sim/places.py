@@ -90,7 +90,7 @@ class Places:
         states = [State(one.id, self.address_of(one), CLUSTER, now=one.raft.membership) for one in others]
         try:
             relocation.decide(node.id, address, membership, states)
-        except (relocation.KnownElsewhere, NotYet):
+        except relocation.KnownElsewhere, NotYet:
             if node.id in self.members:
                 self.end_twin(node)
             else:

@@ -137,7 +137,7 @@ class SimWriter(JournalWriter):
                 self._journal.append(batches)
             elif group:
                 group[0].work()
-        except (PowerCut, KeyspaceError):
+        except PowerCut, KeyspaceError:
             pass
 
     @property

@@ -226,7 +226,7 @@ class FolderSoak:
             value = (int(ValueType.BYTES), int(Flag.EVICTABLE), bytes(40_000))
             try:
                 self._processes[0].call("set", 0, b"fill:%d" % number, value, None, "always")
-            except (UnknownOutcome, TransportError):
+            except UnknownOutcome, TransportError:
                 return
 
     def _move(self) -> None:

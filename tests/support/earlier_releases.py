@@ -15,7 +15,7 @@ def release_source(commit: str, folder: Path) -> Path:
     command = ["git", "archive", commit, "django_keyspace"]
     try:
         archive = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, check=True).stdout
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         pytest.skip(f"git cannot read the commit {commit} here")
     folder.mkdir(parents=True, exist_ok=True)
     subprocess.run(["tar", "-x", "-C", folder], input=archive, check=True)

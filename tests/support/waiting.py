@@ -45,5 +45,5 @@ def has_ended(pid: int) -> bool:
         return state.strip()[:1] in "ZX"
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] in "ZX"
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return True

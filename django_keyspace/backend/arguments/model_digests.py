@@ -60,5 +60,5 @@ def _comparable_value(instance: Any, field: Any) -> object:
         return bytes(value)
     try:
         return field.value_to_string(instance)
-    except (AttributeError, TypeError, ValueError):  # the field holds an expression, or a value that is not cleaned yet
+    except AttributeError, TypeError, ValueError:  # the field holds an expression, or a value that is not cleaned yet
         return value

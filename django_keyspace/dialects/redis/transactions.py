@@ -158,7 +158,7 @@ def _run_transaction(session: Session, queue: list[Queued], conditions: Conditio
             raise
         try:
             return (yield from isolated_steps)
-        except (ScriptLimit, ValueTooLarge):
+        except ScriptLimit, ValueTooLarge:
             raise error from None
 
 

@@ -31,7 +31,7 @@ def key_in(storage: Storage, keywords: Mapping[str, Any]) -> bytes | None:
     try:
         return meta.make_key(value)
     # No object has such a key. The query decides which error to raise.
-    except (InvalidArgument, KeyTooLong):
+    except InvalidArgument, KeyTooLong:
         return None
 
 

@@ -195,7 +195,7 @@ class Writer(WritePlanner):
         """Plan the writes by the believed records. A refusal counts only if the current records cause it too."""
         try:
             return [write for key, old in records if (write := self._plan_write(state, key, old))]
-        except (CheckViolation, ConstraintViolation):  # F("left") - 1 may have been computed from an outdated value
+        except CheckViolation, ConstraintViolation:  # F("left") - 1 may have been computed from an outdated value
             if not any(old for _, old in records):
                 raise
         keys = [key for key, _ in records]

@@ -143,7 +143,7 @@ def insert(
     try:
         # Each key is paired with the record None, which makes the write conditional on its absence.
         yield from writer.run(dict.fromkeys(new_by_key).items(), part_size)
-    except (UnknownOutcome, asyncio.CancelledError):
+    except UnknownOutcome, asyncio.CancelledError:
         # The objects may have been stored. They get their automatic ids, so that a retry cannot store them twice.
         for obj, data in new_by_key.values():
             _note_possible_id(access, obj, data)

@@ -134,7 +134,7 @@ class Turns:
                 try:
                     if (yield from self._store(turn_keys, conditions, attempt_s)):
                         return True
-                except (NoSpace, UnknownOutcome):  # the write itself may still succeed, as a deletion in a full store
+                except NoSpace, UnknownOutcome:  # the write itself may still succeed, as a deletion in a full store
                     break
             # All pause alike, however long they have waited, so that newcomers have no advantage.
             if (elapsed_s := (yield from _pause(4 * attempt_s, others, began_s))) is None:

@@ -223,6 +223,6 @@ def stored_entries(indexes: Iterable[Index], data: Data, key: bytes) -> dict[byt
         try:
             if entry := index.entry(data, key):
                 entries[entry] = index
-        except (KeyError, InvalidArgument, ModelChanged):
+        except KeyError, InvalidArgument, ModelChanged:
             pass  # written by another definition of the model, so it has no such entry
     return entries

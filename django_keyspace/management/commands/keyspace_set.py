@@ -40,7 +40,7 @@ class Command(KeyspaceCommand):
         timeout = options["timeout"]
         try:
             value = TYPES[type_name](options["value"])
-        except (ValueError, KeyError):
+        except ValueError, KeyError:
             raise CommandError(f"{options['value']!r:.80} is not a valid {type_name}. Nothing was changed.") from None
         if timeout is not None and not 0 < timeout < 10**11:
             raise CommandError(f"--timeout must be a positive number of seconds, not {timeout}. Nothing was changed.")

@@ -100,7 +100,7 @@ def read_start_history(disk: Disk) -> StartHistory | None:
             starts=starts,
             is_moved=record.get("is_moved") is True,
         )
-    except (KeyError, TypeError):
+    except KeyError, TypeError:
         logger.warning("%s is invalid and will be rewritten", PLACE_FILE)
         return None
 

@@ -83,7 +83,7 @@ class TyrantDialect:
         """
         try:
             reply = OK + (yield from steps)
-        except (Refused, KeyspaceError):
+        except Refused, KeyspaceError:
             return failure_reply
         return reply if failure_reply else b""
 

@@ -87,7 +87,7 @@ class _Contexts:
         """Return whether a node that connects to ``host`` would accept the certificate."""
         try:
             self.try_handshake(host)
-        except (ssl.SSLError, ValueError):
+        except ssl.SSLError, ValueError:
             return False
         return True
 

@@ -58,5 +58,5 @@ def _leads_to_loopback(address: str, deadline_at_s: float) -> bool:
     host, _ = parse_listen(address)
     try:
         return all(map(is_loopback, look_up(host, deadline_at_s)))
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return False

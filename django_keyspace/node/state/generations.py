@@ -232,7 +232,7 @@ def is_trustworthy(disk: Disk, folder: str, boot_id: str) -> bool:
         if not has_all_writes:
             return False
         return bool(state["made"])  # False while the data file is being created
-    except (ValueError, TypeError, KeyError):
+    except ValueError, TypeError, KeyError:
         return False
 
 

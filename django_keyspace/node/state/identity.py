@@ -100,7 +100,7 @@ def addresses_of(membership: Membership) -> dict[str, str]:
     for member_id, text in membership.info:
         try:
             address = json.loads(text).get("address")
-        except (ValueError, AttributeError):
+        except ValueError, AttributeError:
             continue
         if isinstance(address, str) and address:
             addresses[member_id] = address

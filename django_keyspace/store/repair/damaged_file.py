@@ -227,7 +227,7 @@ class DamagedFile(LmdbFile):
                 if not earlier._is_complete(record_trees(dict(earlier.main_records())).values()):
                     return False
             return self._is_complete(databases)
-        except (lmdb.CorruptedError, struct.error, KeyError):
+        except lmdb.CorruptedError, struct.error, KeyError:
             return False
 
     def _is_complete(self, databases: Iterable[bytes]) -> bool:

@@ -103,7 +103,7 @@ class RedisSource:
                 for _, _, (host, port, *_), *_ in self._client.execute_command("CLUSTER SLOTS", keys=[])
             }
         # The warning is optional, so a server may refuse these commands or reply in another shape.
-        except (self._response_error, AttributeError, LookupError, TypeError, ValueError):
+        except self._response_error, AttributeError, LookupError, TypeError, ValueError:
             return []
         if len(masters) < 2:
             return []

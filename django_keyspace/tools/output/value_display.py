@@ -131,7 +131,7 @@ class DisplayedValue:
             if isinstance(value, float) and not math.isfinite(value):
                 raise ValueError("JSON has no such number")
             json.dumps(value, allow_nan=False)
-        except (TypeError, ValueError, RecursionError):
+        except TypeError, ValueError, RecursionError:
             return metadata | {"value_repr": _repr(value)}
         return metadata | {"value": value}
 
@@ -187,7 +187,7 @@ def _inflated_size(record: bytes, budget_bytes: int) -> int:
         return 0
     try:
         return len(plain_bytes(record, budget_bytes + 1))
-    except (DamagedStore, WrongType):
+    except DamagedStore, WrongType:
         return budget_bytes + 1
 
 
@@ -224,7 +224,7 @@ def _not_decoded(kind: str) -> str:
 def _repr(value: Any) -> str:
     try:
         return repr(value)
-    except (ValueError, RecursionError):  # Python refuses to print an integer of thousands of digits
+    except ValueError, RecursionError:  # Python refuses to print an integer of thousands of digits
         return f"({type(value).__name__}: too large to show)"
 
 
@@ -246,5 +246,5 @@ def _decode(record: bytes) -> Any:
         if flags & Flag.COMPRESSED:
             payload = inflate(payload, VALUE_BYTES_MAX_DEFAULT)
         return load(payload)
-    except (DamagedStore, ValueError, TypeError, RecursionError, msgpack.UnpackException):
+    except DamagedStore, ValueError, TypeError, RecursionError, msgpack.UnpackException:
         return NOT_READ

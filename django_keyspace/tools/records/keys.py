@@ -150,7 +150,7 @@ class Keys:
                 return replace(displayed, value=[(decode_member(member), score) for member, score in pairs])
             _, words = next(portions(Database(self._execute, self.database), key, displayed.kind))
         # The site has deleted or replaced the collection since its record was read.
-        except (CollectionChanged, WrongType):
+        except CollectionChanged, WrongType:
             return displayed
         decode = None if self._cache is None else self._decode
         if displayed.kind == "hash":

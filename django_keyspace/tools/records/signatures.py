@@ -186,7 +186,7 @@ class _SignedItems:
         """Re-sign the values. Returns False if some may be left, because the collection kept changing."""
         try:
             is_done = any(self._sweep() for _ in range(_SWEEPS_MAX))
-        except (CollectionChanged, WrongType):  # it is gone
+        except CollectionChanged, WrongType:  # it is gone
             is_done = True
         except ConditionFailed:
             is_done = False

@@ -278,7 +278,7 @@ def _write_with_retries(
                 f"{error} No backup of {source.name} was written, so keep your earlier ones. {remedy}"
             ) from error
         # These are StorageErrors too, but another attempt would not help.
-        except (NoSpace, DiskFailed):
+        except NoSpace, DiskFailed:
             raise
         except StorageError:
             if attempts >= ATTEMPTS_MAX:

@@ -366,7 +366,7 @@ def description_in(path: str) -> Description | None:
     try:
         with open_backup(path) as (description, _):
             return description
-    except (ConfigurationError, DamagedSnapshot, DiskFailed, ForeignStore):
+    except ConfigurationError, DamagedSnapshot, DiskFailed, ForeignStore:
         return None
 
 

@@ -89,7 +89,7 @@ def has_same_collection(
     target_words = _stream_words(portions(target, key, type_name), set(), may_change=False)
     try:
         return all(source_word == target_word for source_word, target_word in zip_longest(source_words, target_words))
-    except (CollectionChanged, _DamagedCollection):
+    except CollectionChanged, _DamagedCollection:
         return False
 
 

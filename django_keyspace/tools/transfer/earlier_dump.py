@@ -103,7 +103,7 @@ def _count_objects_in(alias: str, storage: Storage) -> int:
         target_from({"using": alias})  # raises instead of creating a missing folder
         other = storage_of(storage.model, alias)
         return int(other._run(other.committed.number_of_records()))
-    except (KeyspaceError, CommandError):
+    except KeyspaceError, CommandError:
         return 0
 
 

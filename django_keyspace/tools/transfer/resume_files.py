@@ -37,7 +37,7 @@ class NoteFile:
             return None
         try:
             data = json.loads(self.path.read_text(encoding="utf-8"))
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return None
         except PermissionError as error:
             raise CommandError(denied_sentence(self.path, error)) from error

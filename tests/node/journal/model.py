@@ -219,7 +219,7 @@ class Ordeal:
                 break
             except PowerCut:
                 self.disk.crash()
-            except (DiskFailed, NoSpace):  # ordered for the call that has ended
+            except DiskFailed, NoSpace:  # ordered for the call that has ended
                 self.disk.kill()
         self._compare()
         # Whatever it is, it is durable now.

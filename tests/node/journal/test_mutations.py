@@ -121,9 +121,9 @@ def test_mutation_is_detected(switch_off: Callable[[Patch], None], monkeypatch: 
     for seed in range(SEEDS):
         try:
             random_ordeal(seed, STEPS)
-        except (Broken, DamagedJournal, BrokenInvariant):
+        except Broken, DamagedJournal, BrokenInvariant:
             return
-        except (KeyError, IndexError):
+        except KeyError, IndexError:
             continue  # a file was missed by something else than the check
     pytest.fail(f"none of {SEEDS} seeds noticed")
 

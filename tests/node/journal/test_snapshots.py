@@ -169,7 +169,7 @@ def test_failed_build_keeps_earlier_snapshots(kind: str, after: int) -> None:
     disk.fail(kind, after)
     try:
         build(snapshots, 20)
-    except (NoSpace, DiskFailed):
+    except NoSpace, DiskFailed:
         assert disk.counts[kind] == 1
         assert [kept.last_index for kept in snapshots.kept] == [10]
         if kind != "eio_sync":

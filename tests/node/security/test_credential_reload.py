@@ -33,7 +33,7 @@ async def shows(context: ssl.SSLContext, port: int) -> bool:
         reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=context)
         found = await reader.read(2)
         writer.close()
-    except (ssl.SSLError, ConnectionError):
+    except ssl.SSLError, ConnectionError:
         return False
     return found == b"ok"
 
