@@ -6,8 +6,6 @@ Two figures have to reach PERCENT for each part: lines and branches together (wh
 branches alone, which hides behind the lines otherwise. Reads the data files that a run with --cov left behind.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

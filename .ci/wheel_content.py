@@ -1,7 +1,5 @@
 """Check what a built wheel holds: wheel_content.py WHEEL. It is the package with its type marker, and nothing else."""
 
-from __future__ import annotations
-
 import sys
 import zipfile
 

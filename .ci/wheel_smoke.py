@@ -1,7 +1,5 @@
 """Serve a set and a get from an installed django-keyspace with settings.configure: wheel_smoke.py FOLDER."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

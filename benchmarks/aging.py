@@ -3,8 +3,6 @@
 The temporary folder must be on an otherwise idle disk, since the disk's own counters are read. Linux only.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

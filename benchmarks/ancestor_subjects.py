@@ -4,8 +4,6 @@ Each subject has the measures that it can do as methods; a method does a bounded
 calls or keys that was.
 """
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections.abc import Iterator

@@ -6,8 +6,6 @@
 py-lmdb shows the limit of an LMDB store, and redis-py is the everyday peer. README.md says how to read the result.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

@@ -1,7 +1,5 @@
 """Measure how long keyspace_backup takes for a folder of small values, beside Redis' SAVE of the same values."""
 
-from __future__ import annotations
-
 import argparse
 import io
 import json

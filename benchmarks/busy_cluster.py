@@ -4,8 +4,6 @@ The workers are processes that share one counter. They make the view's cache cal
 HTTP. Server time is the processor time of the busiest server, which in a cluster is the leader. Linux only.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import signal

@@ -4,8 +4,6 @@ All processes share one processor, because waking another one costs more than a 
 the table has the medians in microseconds. Linux only.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

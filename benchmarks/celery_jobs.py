@@ -11,8 +11,6 @@ A second table shows the processor time that each broker takes while there are n
 Linux only.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import random

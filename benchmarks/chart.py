@@ -1,7 +1,5 @@
 """Draw the chart of results.md: ``python benchmarks/chart.py CALLS.json > docs/_static/speed.svg``."""
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

@@ -3,8 +3,6 @@
 Turns are long and the table has means, so that the background syncs count. Linux only.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -7,8 +7,6 @@
 All members run on this machine and sync to the disk before they answer. README.md says how to read the result.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ Each can be made in any process from a :class:`Spec`. Ours is the engine below D
 redis-py with hiredis; etcd's speaks gRPC with messages made here, which takes less time than any of its clients in Python.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from collections.abc import Iterator, Sequence

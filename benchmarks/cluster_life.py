@@ -4,8 +4,6 @@ All options but the size are the defaults. The run needs about twelve times that
 failed, or if the counter of visits is wrong.
 """
 
-from __future__ import annotations
-
 import argparse
 import io
 import json

@@ -1,7 +1,5 @@
 """The replicated stores that `cluster.py` compares: three members each on loopback, synced to disk before they answer."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """How `cluster.py` measures: single calls, processes side by side, batches, and a leader that is killed."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import multiprocessing

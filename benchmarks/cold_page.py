@@ -4,8 +4,6 @@ The cache and the sessions share one server, or one cluster. The servers keep th
 delayed, so the result does not depend on this machine's disk. Needs Linux and a C compiler.
 """
 
-from __future__ import annotations
-
 import argparse
 import shutil
 import signal

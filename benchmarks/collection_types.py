@@ -3,8 +3,6 @@
 The method is that of ``calls.py``. Each command runs as a method of the cache, and through ``get_redis_connection()``.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

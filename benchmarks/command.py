@@ -1,7 +1,5 @@
 """The command line of the benchmarks that compare some subjects in one run: what they choose from, and what they print."""
 
-from __future__ import annotations
-
 import argparse
 import dataclasses
 import json

@@ -3,8 +3,6 @@
 Threads take the GIL from each other only while the machine has a free processor, so run nothing else.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import statistics

@@ -6,8 +6,6 @@ Threads take the GIL from each other only while the machine has a free processor
 processors, and run nothing else. Linux only.
 """
 
-from __future__ import annotations
-
 import argparse
 import fcntl
 import json

@@ -1,7 +1,5 @@
 """The keys and values that all backends are given: the same in every process and every run."""
 
-from __future__ import annotations
-
 import argparse
 import base64
 import logging

@@ -1,7 +1,5 @@
 """The smallest Django site that has the benchmarked caches; the parent and its workers configure the same one."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Durable stores and SQL databases that have each write on the disk when it returns. Each keeps its files in a given folder."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -7,8 +7,6 @@ session engine. The workers are processes that never pause.
 Each sync is delayed by ``--sync-ms``, and the delays of different processes overlap. Needs Linux and a C compiler.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import itertools

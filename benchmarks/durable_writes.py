@@ -4,8 +4,6 @@ All stores keep their files in memory, and each of their syncs is delayed, so th
 For a real disk, pass ``--folder DIR --sync-ms 0``. Needs Linux and a C compiler.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import json

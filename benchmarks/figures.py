@@ -7,8 +7,6 @@ other, and a ratio is taken within each round, between neighbours in time. What 
 ratios, which stays put when the clock does not; the quotient of two medians over the whole run would not.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass

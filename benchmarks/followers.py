@@ -5,8 +5,6 @@ it reads each follower's store as a site on its host would. It counts the proces
 the kernel for writing their pages back to the disk is not in it.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -6,8 +6,6 @@ share of requests that were answered is counted once a quarter of them has fille
 The requests use ``get`` and ``set``. Two further folders get the same requests through ``get_or_set``, without and with a lock.
 """
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import itertools

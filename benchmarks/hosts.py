@@ -4,8 +4,6 @@ The namespaces have no names and no link to the machine's network, so they vanis
 one direction by the whole round trip, because ``wirefilter`` counts in whole milliseconds.
 """
 
-from __future__ import annotations
-
 import ctypes
 import itertools
 import os

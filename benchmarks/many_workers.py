@@ -5,8 +5,6 @@ twelve reads, and counts the visit in some rate limits, each by ``add`` and then
 server, which in a cluster is the leader. Latency is measured with one page at a time. Linux only.
 """
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import json

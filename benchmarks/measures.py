@@ -1,7 +1,5 @@
 """The types that the comparisons of clusters and of the Keyspace and Kyoto clients share."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -4,8 +4,6 @@ A process's own memory is its RssAnon, which the system cannot reclaim. Its mapp
 The run needs up to fifteen times the store's size on the disk.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -1,7 +1,5 @@
 """The admin's change list over visitors, on key-value models and on the ORM: its queries, without its templates."""
 
-from __future__ import annotations
-
 import datetime
 import warnings
 from typing import Any

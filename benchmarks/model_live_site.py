@@ -9,8 +9,6 @@ Each subject has its own process, and they take turns. A cell has the medians of
 milliseconds of the client and of the server that answers. Linux only.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import datetime

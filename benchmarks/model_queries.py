@@ -5,8 +5,6 @@
 Prints the processor time of each query for each number of players (50,000 and 500,000), to show how it grows.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import itertools

@@ -5,8 +5,6 @@ Latency is measured with one request per worker, so that none waits in a queue. 
 busiest cache server, which in a cluster is the leader, with many clients at once.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import signal

@@ -4,8 +4,6 @@ Each model fills a folder of its own until it raises ``NoSpace``. The result is 
 On Django 6, the room of a background task is measured too.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import random

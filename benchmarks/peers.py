@@ -1,7 +1,5 @@
 """The cache backends that the benchmarks compare, and the servers behind them."""
 
-from __future__ import annotations
-
 import argparse
 import importlib.metadata
 import importlib.util

@@ -6,8 +6,6 @@ Each case runs on ITEMS items (500) and on four times as many. A growth near 1 i
 The time is this process's processor time, which leaves out the Lua worker.
 """
 
-from __future__ import annotations
-
 import sys
 import tempfile
 from collections.abc import Callable

@@ -4,8 +4,6 @@ It has no timeouts, no versions, no serializer and no key checks, so it is not a
 backend's time the store itself takes.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterable, Mapping
 from typing import Any

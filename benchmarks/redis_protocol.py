@@ -7,8 +7,6 @@ Both serve 20 clients on the loopback interface, one request at a time and in pi
 waits for a disk. Rounds take turns, and medians of the rounds are shown. Read ratios: the figures depend on the machine.
 """
 
-from __future__ import annotations
-
 import argparse
 import csv
 import json

@@ -4,8 +4,6 @@ A cluster of one member gets one ``incr`` per log entry, or one large value, and
 kill, when it only reads the journal, and without its store, as after a power cut, when it also applies all entries again.
 """
 
-from __future__ import annotations
-
 import argparse
 import io
 import os

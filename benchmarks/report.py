@@ -1,7 +1,5 @@
 """A run's result: the JSON that keeps it, and the tables that people read."""
 
-from __future__ import annotations
-
 import datetime
 import os
 import platform

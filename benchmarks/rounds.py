@@ -3,16 +3,12 @@
 The speed of the machine changes under a run; in this order it changes under all backends alike.
 """
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from benchmarks.measures import NotMeasured, Subject
-
-Result = TypeVar("Result")
 
 
 class Work(Protocol):
@@ -65,7 +61,7 @@ def run(work: Work, subjects: Sequence[Subject], round_count: int, progress: Cal
     return rows
 
 
-def _guarded(
+def _guarded[Result](
     row: Row, subject: Subject, step: Callable[[Subject], Result], progress: Callable[[str], None]
 ) -> Result | None:
     try:

@@ -8,8 +8,6 @@ SQLite with WAL and synchronous=FULL, and PostgreSQL with its defaults. The node
 Set TMPDIR to choose that disk.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

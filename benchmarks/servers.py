@@ -4,8 +4,6 @@ Every server listens on a free port, on loopback or on a host of ``hosts.py``. W
 process object and so by its id; nothing else is touched.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

@@ -1,7 +1,5 @@
 """The records of the shop's pages in ``site_app.py``, and the keys that a request uses."""
 
-from __future__ import annotations
-
 import random
 import secrets
 from itertools import accumulate

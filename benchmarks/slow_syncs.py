@@ -1,7 +1,5 @@
 """Gives the syncs of a server a stated delay, and counts them. Needs Linux and a C compiler."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator

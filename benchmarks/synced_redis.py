@@ -1,7 +1,5 @@
 """A client for django-redis whose writes return only once two servers have them on disk, as those of three nodes do."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import redis

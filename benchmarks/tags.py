@@ -1,7 +1,5 @@
 """Measure what tags cost: processor time of reads, writes and invalidations, and the hit ratio of a full cache. Linux only."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

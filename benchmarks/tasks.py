@@ -12,8 +12,6 @@ Tasks only note their start, and workers have their default flags. The table sho
 It needs Linux, a C compiler, Django 6 and django-tasks-db.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """A connection pool for django-redis with redis-py's client-side caching, which promises no freshness."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import redis

@@ -1,7 +1,5 @@
 """Worker processes that a benchmark forks, and sends requests through pipes."""
 
-from __future__ import annotations
-
 import gc
 import multiprocessing
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Registers the pages about stores and tasks in the site's admin. Django imports this module if the site has one."""
 
-from __future__ import annotations
-
 from django.contrib import admin
 
 from django_keyspace.dashboard.pages import StoreAdmin

@@ -1,7 +1,5 @@
 """The Django app: registers system checks and the hooks that isolate tests. It opens nothing."""
 
-from __future__ import annotations
-
 from django.apps import AppConfig
 
 

@@ -3,8 +3,6 @@
 For aliases of a cluster with the ``consistency`` option set to ``session``. See docs/deploy/consistency.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 

@@ -3,8 +3,6 @@
 For key-value models, see ``django_keyspace.kv``.
 """
 
-from __future__ import annotations
-
 from django.apps import apps
 from django.db import models
 

@@ -1,7 +1,5 @@
 """Finds the entries of ``TASKS`` that use the task backend. Sites without one never import that package."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

@@ -3,8 +3,7 @@
 The pages are plain Markdown and are committed, so that they can be read without building the site. A test fails if one is stale.
 """
 
-from __future__ import annotations
-
+import annotationlib
 import argparse
 import inspect
 import posixpath
@@ -469,11 +468,13 @@ def signature_of(function: Any, *, is_method: bool) -> str:
     def default(value: Any) -> Any:
         if value is DEFAULT_TIMEOUT:
             return Verbatim("DEFAULT_TIMEOUT")
+        if isinstance(value, sentinel):
+            return Verbatim("...")
         if value is not inspect.Signature.empty and repr(value).startswith("<"):
             return Verbatim(getattr(value, "__name__", "..."))
         return value
 
-    signature = inspect.signature(function)
+    signature = inspect.signature(function, annotation_format=annotationlib.Format.STRING)
     parameters = [
         parameter.replace(annotation=annotation(parameter), default=default(parameter.default))
         for parameter in list(signature.parameters.values())[is_method:]

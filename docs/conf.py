@@ -1,7 +1,5 @@
 """Builds the documentation as a site from the same pages: scripts/docs."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

@@ -1,8 +1,6 @@
 #!/usr/bin/env python3
 """Django's command line for the example site of django-keyspace."""
 
-from __future__ import annotations
-
 import os
 import sys
 from importlib.util import find_spec

@@ -1,7 +1,5 @@
 """Fixtures for all tests: folders for stores, and the clean-up after each test and module."""
 
-from __future__ import annotations
-
 import gc
 import os
 import random

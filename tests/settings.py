@@ -1,7 +1,5 @@
 """Django settings for the tests: one cache on an embedded store in a temporary folder of this process."""
 
-from __future__ import annotations
-
 import atexit
 import os
 import secrets

@@ -1,7 +1,5 @@
 """The generated reference is current, has every public method and command, and its examples run."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import inspect

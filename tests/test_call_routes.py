@@ -1,7 +1,5 @@
 """``docs/internals/design.md`` names the functions that a call really passes, and says how much a cache imports."""
 
-from __future__ import annotations
-
 import os
 import pkgutil
 import shutil

@@ -3,8 +3,6 @@
 Neither ten times as much stored data nor Sentry's cache spans may raise them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

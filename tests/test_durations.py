@@ -1,7 +1,5 @@
 """A duration may be a real number of any type."""
 
-from __future__ import annotations
-
 import contextlib
 import numbers
 import time

@@ -1,7 +1,5 @@
 """Dates mean the same while freezegun has replaced their classes."""
 
-from __future__ import annotations
-
 import datetime
 import pickle
 import subprocess

@@ -1,7 +1,5 @@
 """Two threads can import different public modules at once: see "Import order" in ``docs/internals/design.md``."""
 
-from __future__ import annotations
-
 import importlib.util
 import json
 import os

@@ -1,7 +1,5 @@
 """Files, addresses and sizes as people write them: understood, or refused by a message that names the cause and the remedy."""
 
-from __future__ import annotations
-
 import os
 import stat
 import tempfile

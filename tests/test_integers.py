@@ -1,7 +1,5 @@
 """Integers that callers give are checked by one function."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Any
 

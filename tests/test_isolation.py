@@ -1,7 +1,5 @@
 """Test isolation for sites: temporary stores for each process, with Django's runner and with pytest."""
 
-from __future__ import annotations
-
 import copy
 import gc
 import os

@@ -1,7 +1,5 @@
 """Tests that freeze the clock at another date share and roll back expiring objects like any others."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

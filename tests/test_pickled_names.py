@@ -1,7 +1,5 @@
 """Pickles load although the modules that they name have moved."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from importlib import import_module

@@ -4,8 +4,6 @@ By default, glibc returns a large block to the kernel when it is freed, and the 
 several such blocks for each large write.
 """
 
-from __future__ import annotations
-
 import os
 import platform
 from typing import Final

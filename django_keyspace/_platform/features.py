@@ -1,7 +1,5 @@
 """Features that Windows lacks, and the errors that refuse them there."""
 
-from __future__ import annotations
-
 import sys
 from typing import Final
 

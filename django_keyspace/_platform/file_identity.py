@@ -1,14 +1,12 @@
 """Tells which file or socket a descriptor refers to, so that a reused number can be detected."""
 
-from __future__ import annotations
-
 import os
 import socket
 
 from django_keyspace._platform import SO_COOKIE
 from django_keyspace._utils.interrupts import reraise_interrupt
 
-Identity = tuple[int, int]
+type Identity = tuple[int, int]
 """Device and inode."""
 
 

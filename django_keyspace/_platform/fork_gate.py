@@ -3,8 +3,6 @@
 Those libraries take locks without the GIL. A child that inherited a held one would wait for it forever.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """What Linux adds to ``posix.py``. Systems other than macOS and Windows get this module too, so each name has a fallback."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import mmap

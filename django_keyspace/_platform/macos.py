@@ -1,7 +1,5 @@
 """What macOS adds to ``posix.py``. ``linux.py`` documents the names."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -4,8 +4,6 @@
 forked child, even if C code forks without Python's hooks. On other systems, :func:`process_id` is ``os.getpid``.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable

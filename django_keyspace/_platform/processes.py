@@ -1,7 +1,5 @@
 """Signals, child processes and shell commands."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

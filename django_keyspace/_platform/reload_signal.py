@@ -3,8 +3,6 @@
 This module is separate from ``processes.py`` so that a starting node can use it before its slow imports.
 """
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import sys

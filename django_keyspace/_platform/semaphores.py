@@ -6,8 +6,6 @@ A process that has locked the byte and finds the semaphore taken knows that the 
 A signal handler that ran between the steps could unlock the byte. So they are chained in C, where Python runs no handlers.
 """
 
-from __future__ import annotations
-
 import ctypes
 import fcntl
 import os
@@ -15,9 +13,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import repeat, starmap
 from operator import itemgetter
-from typing import Any, Final, TypeVar
-
-T = TypeVar("T")
+from typing import Any, Final
 
 _FAILED: Final = (None, ctypes.c_void_p(-1).value)
 """``SEM_FAILED`` on Linux and on macOS."""
@@ -60,7 +56,7 @@ class GuardedSemaphore:
         self._lock = [descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, position]
         self.reset: Callable[[], None] = self._chain(_try_wait, lambda: None)
 
-    def when_free(self, call: Callable[[], T]) -> Callable[[], T]:
+    def when_free[T](self, call: Callable[[], T]) -> Callable[[], T]:
         """Return a function that locks the guard, makes sure that the semaphore is free, and returns the result of ``call``.
 
         The guard stays locked until :meth:`unlock`, also after an error. The function raises BlockingIOError or PermissionError
@@ -68,7 +64,7 @@ class GuardedSemaphore:
         """
         return self._chain(_take, call)
 
-    def _chain(self, take: Callable[[int], object], call: Callable[[], T]) -> Callable[[], T]:
+    def _chain[T](self, take: Callable[[int], object], call: Callable[[], T]) -> Callable[[], T]:
         handles = repeat(self._handle)
         locks = starmap(fcntl.lockf, repeat(self._lock))
         steps = zip(locks, map(take, handles), map(_post, handles), starmap(call, repeat(())), strict=False)

@@ -5,23 +5,19 @@ handler calls the cache, it waits for the same work. Log records are deferred un
 may call the cache too.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from django_keyspace._platform.threads import DaemonThread
-
-T = TypeVar("T")
 
 _PAUSE_S_MAX: Final = 0.005
 _thread_state = threading.local()
 
 
-def run_in_thread(work: Callable[[], T]) -> T:
+def run_in_thread[T](work: Callable[[], T]) -> T:
     """Run a function in a new thread and wait for it.
 
     Arguments:

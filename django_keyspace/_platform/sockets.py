@@ -1,7 +1,5 @@
 """Socket options and event loops, where systems differ."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import select

@@ -1,7 +1,5 @@
 """The name of the operating system, for reports."""
 
-from __future__ import annotations
-
 import platform
 
 

@@ -1,7 +1,5 @@
 """Chooses a folder for temporary files that may be as large as a store."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

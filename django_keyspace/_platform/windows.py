@@ -1,7 +1,6 @@
 """The platform layer on Windows. ``posix.py`` and ``linux.py`` document the names."""
 
 # mypy: disable-error-code="attr-defined"
-from __future__ import annotations
 
 import contextlib
 import ctypes
@@ -17,11 +16,9 @@ from ctypes import byref
 from ctypes.wintypes import BOOL, DWORD, HANDLE, LPCWSTR, LPVOID
 from functools import cache, partial
 from io import FileIO
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from django_keyspace._utils.volumes import UNLIMITED_BYTES
-
-_T = TypeVar("_T")
 
 SYSTEM: Final[str] = "Windows"
 IS_WINDOWS: Final[bool] = True
@@ -141,7 +138,7 @@ def remove_file(path: str) -> None:
     _retry_while_busy(partial(os.remove, path))
 
 
-def _retry_while_busy(call: Callable[[], _T]) -> _T:
+def _retry_while_busy[T](call: Callable[[], T]) -> T:
     ends_s = steady_s() + _BUSY_WAIT_S
     while True:
         try:
@@ -387,7 +384,7 @@ def wiped_on_fork() -> memoryview | None:
     return None
 
 
-def call_with_signals_blocked(start: Callable[[], _T]) -> _T:
+def call_with_signals_blocked[T](start: Callable[[], T]) -> T:
     return start()
 
 

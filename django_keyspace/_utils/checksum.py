@@ -1,7 +1,5 @@
 """``crc32`` as in ``zlib``. Uses ISA-L if it is installed, which is two to four times faster."""
 
-from __future__ import annotations
-
 try:
     from isal.isal_zlib import crc32 as crc32
 except ImportError:  # there is no wheel for this processor

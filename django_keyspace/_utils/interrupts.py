@@ -4,8 +4,6 @@ Celery and RQ end a task by raising an ``Exception`` from a signal handler, at a
 take it for a damaged value or a broken connection.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from inspect import CO_VARARGS
 from itertools import pairwise

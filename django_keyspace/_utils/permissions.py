@@ -1,7 +1,5 @@
 """Tells a path that this user may not look at from one that does not exist."""
 
-from __future__ import annotations
-
 import os
 
 from django_keyspace.exceptions import ConfigurationError

@@ -1,7 +1,5 @@
 """Formats untrusted values for messages: short, printable and without passwords."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

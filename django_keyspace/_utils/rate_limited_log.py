@@ -1,7 +1,5 @@
 """Logs recurring messages at most once per interval."""
 
-from __future__ import annotations
-
 import logging
 from time import monotonic
 from typing import Final

@@ -4,8 +4,6 @@ freezegun replaces both classes with subclasses, in the attributes of every modu
 ``kind is datetime.date`` then fails, and a table that is built meanwhile has the wrong keys. ``isinstance`` still works.
 """
 
-from __future__ import annotations
-
 import datetime as standard
 from typing import Any, Final, NamedTuple
 

@@ -1,11 +1,7 @@
 """Lets a test run replace the site's stores with temporary ones. ``testing/sandbox.py`` chooses the replacements."""
 
-from __future__ import annotations
-
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakValueDictionary
-
-Config = TypeVar("Config")
 
 sandboxes: list[Any] = []
 """The active sandboxes, innermost last. Empty unless tests are running."""
@@ -13,7 +9,7 @@ live_caches: WeakValueDictionary[int, Any] = WeakValueDictionary()
 """The cache objects of this process, by ``id``. A test run moves those that were created before it began."""
 
 
-def redirected(config: Config) -> Config:
+def redirected[Config](config: Config) -> Config:
     """Return the configuration that this process has to use instead of the one in the settings."""
     return sandboxes[-1].redirect(config) if sandboxes else config
 

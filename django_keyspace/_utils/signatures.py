@@ -1,16 +1,10 @@
 """Reads the signatures of a site's functions."""
 
-from __future__ import annotations
-
 import inspect
-import sys
+from annotationlib import Format
 from collections.abc import Callable
 
 
 def signature_of(function: Callable[..., object]) -> inspect.Signature:
-    """Like ``inspect.signature``, but an annotation may name something that is not defined, as Python 3.14 allows."""
-    if sys.version_info >= (3, 14):
-        from annotationlib import Format
-
-        return inspect.signature(function, annotation_format=Format.STRING)
-    return inspect.signature(function)
+    """Like ``inspect.signature``, but an annotation may name something that was imported only for type checkers."""
+    return inspect.signature(function, annotation_format=Format.STRING)

@@ -4,8 +4,6 @@ Editors on Windows start a UTF-8 file with a byte-order mark, which is not part 
 refused, because a wrong guess would change the text.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from typing import Final

@@ -1,7 +1,5 @@
 """Peculiarities of volumes: the root of a new one is not empty, and some have no size."""
 
-from __future__ import annotations
-
 import os
 from typing import Final
 

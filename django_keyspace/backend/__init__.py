@@ -1,7 +1,5 @@
 """The cache backends for ``BACKEND``: ``KeyspaceCache``, ``DurableCache`` and ``DjangoRedisCache``."""
 
-from __future__ import annotations
-
 from importlib import import_module
 
 import django_keyspace.store  # noqa: F401 - before its submodules, or two importing threads can deadlock

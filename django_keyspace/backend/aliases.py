@@ -1,7 +1,5 @@
 """Decides which aliases of ``CACHES`` use this package: those whose backend is ``KeyspaceCache`` or a subclass."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import Mapping

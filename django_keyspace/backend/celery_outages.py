@@ -4,8 +4,6 @@ A job that ends must store its result and send its successors. Celery gives up o
 settings for retries would apply to views too.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import logging
@@ -13,7 +11,7 @@ import random
 import time
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
-from typing import Any, Final, ParamSpec, TypeVar
+from typing import Any, Final
 
 from django_keyspace._utils.rate_limited_log import RateLimitedLog
 from django_keyspace.backend.celery_writes import is_job_running
@@ -21,9 +19,6 @@ from django_keyspace.backend.sync_async.effects import Sleep
 from django_keyspace.exceptions import LockTimeout, TransportError, UnknownOutcome
 from django_keyspace.operations import Call
 from django_keyspace.operations.steps import Steps
-
-_P = ParamSpec("_P")
-_T = TypeVar("_T")
 
 RECOVERABLE: Final = (TransportError, UnknownOutcome, LockTimeout)
 """The errors that may be retried. Retries have no limit, so a full store must not be among them."""
@@ -46,11 +41,11 @@ def waiting_in_outages(should_wait: bool) -> Iterator[None]:
         _waits.reset(token)
 
 
-def outlasts_outages(call: Callable[_P, _T]) -> Callable[_P, _T]:
+def outlasts_outages[**P, T](call: Callable[P, T]) -> Callable[P, T]:
     """Decorate a call to the store, so that a job repeats it until the store is back, or its time limit ends it."""
 
     @functools.wraps(call)
-    def repeat(*args: _P.args, **kwargs: _P.kwargs) -> _T:
+    def repeat(*args: P.args, **kwargs: P.kwargs) -> T:
         pauses_s = _pauses_s()
         while True:
             try:

@@ -8,8 +8,6 @@ Tasks and threads may outlive the ``kv.atomic()`` block in which they were start
 if that block has committed. Otherwise, half of the block's work could take effect.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading
@@ -22,7 +20,7 @@ from django_keyspace.backend.arguments.session_keys import is_session_key
 from django_keyspace.backend.tagging.computations import inherits_tags, is_page_key
 from django_keyspace.exceptions import NotSupported
 from django_keyspace.operations import Call, changes_data
-from django_keyspace.operations.steps import R, Steps, map_calls
+from django_keyspace.operations.steps import Steps, map_calls
 
 _guards: Final[ContextVar[tuple[WriteGuard, ...]]] = ContextVar("django_keyspace_write_guards", default=())
 write_guards: Final = _guards.get
@@ -189,7 +187,7 @@ def is_written_at_once(key: object) -> bool:
     return inherits_tags(key) or is_page_key(key) or is_session_key(key)
 
 
-def refusing_writes(cache: Any, name: str, steps: Steps[R], key: object = None) -> Steps[R]:
+def refusing_writes[R](cache: Any, name: str, steps: Steps[R], key: object = None) -> Steps[R]:
     """Return the steps of a call of the method ``name``. They raise before a write that would escape an atomic block."""
     if not write_guards():
         return steps

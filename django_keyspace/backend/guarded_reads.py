@@ -4,8 +4,6 @@ Values on an evictable alias are not guarded, since packages read their caches a
 values that take effect at once (``direct_writes.py``): the block would conflict with its own write.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from typing import Any, Final
@@ -19,7 +17,7 @@ from django_keyspace.backend.direct_writes import (
 )
 from django_keyspace.exceptions import NotSupported
 from django_keyspace.operations import Call, changes_data, named_keys, ops
-from django_keyspace.operations.steps import R, Steps, map_calls
+from django_keyspace.operations.steps import Steps, map_calls
 
 _KEY_READS: Final = frozenset({"exists", "length", "ttl", "collection_read", "batch"})
 """The reads of named keys whose results do not have the keys' revisions."""
@@ -36,7 +34,7 @@ def block_that_guards(cache: Any, key: object = None) -> ObjectBlock | None:
     return guard.block
 
 
-def guarding_reads(cache: Any, steps: Steps[R], key: object = None) -> Steps[R]:
+def guarding_reads[R](cache: Any, steps: Steps[R], key: object = None) -> Steps[R]:
     """Return the steps of a call of the cache. Inside ``kv.atomic()``, they guard each key that they read."""
     block = block_that_guards(cache, key)
     if block is None:

@@ -4,8 +4,6 @@ They prefer calls that are atomic or take fewer round trips, such as ``cas`` and
 ``get`` or ``set``, which may encrypt values, for example. A site replaces a method in a subclass, or on the cache object.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from inspect import CO_VARKEYWORDS, unwrap
 from types import MethodType

@@ -4,8 +4,6 @@ A full store refuses every write but a deletion, and taking a job is a write. So
 reserve exists, and workers delete the reserve when they need its room. Celery's broker and the task backend each have one.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Mapping
 from typing import Final

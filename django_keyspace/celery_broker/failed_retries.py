@@ -3,8 +3,6 @@
 ``Task.retry`` turns a failed send into ``Reject(requeue=False)``, which deletes the job despite ``acks_late``.
 """
 
-from __future__ import annotations
-
 import functools
 import logging
 from traceback import walk_tb

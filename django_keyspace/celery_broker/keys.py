@@ -11,8 +11,6 @@ They start with the transport's ``global_keyprefix`` and ``celery:``. That prefi
   Running tasks may use most of that room for their successors and results. All prefixes share it.
 """
 
-from __future__ import annotations
-
 import functools
 from typing import NamedTuple
 from urllib.parse import quote, unquote

@@ -4,8 +4,6 @@ At a warm shutdown, Celery forgets each job whose start it has not read from its
 never acknowledged, and returns to its queue. While the transport waits for the store, these notices lie unread.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from multiprocessing.connection import wait
 from typing import Any, Final

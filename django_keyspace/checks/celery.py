@@ -1,7 +1,5 @@
 """System checks of Celery's settings, for mistakes that cause no error. They do not import Celery."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Mapping
 from typing import Final

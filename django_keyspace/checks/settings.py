@@ -3,8 +3,6 @@
 All are warnings, whatever their ids: a site with such settings runs, and an error would stop ``migrate``.
 """
 
-from __future__ import annotations
-
 import difflib
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The checks of ``manage.py check --deploy``. Unlike the others, they read the stores."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from django.conf import settings

@@ -1,7 +1,5 @@
 """Checks that a site which uses tags has their middleware in the right place, and caches its pages where tags work."""
 
-from __future__ import annotations
-
 import sys
 from typing import Any, Final
 

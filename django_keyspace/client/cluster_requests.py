@@ -5,8 +5,6 @@ maximum staleness and the read itself. Its result is the read's result, the log 
 name.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final
 

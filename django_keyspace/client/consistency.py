@@ -5,8 +5,6 @@ has written and read. A ``dirty`` read sees what the node that answers happens t
 node have only one state, so all their reads are safe.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -38,7 +36,7 @@ class LastRead:
     age_ms: int
 
 
-ReadNote = tuple[str, int, int]
+type ReadNote = tuple[str, int, int]
 """The fields of a :class:`LastRead`, which is built from them on demand."""
 
 

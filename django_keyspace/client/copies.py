@@ -6,8 +6,6 @@ Reads take no lock, and nothing waits for one, because a signal handler may use 
 interrupted, or ignored altogether, only leaves the lease unrenewed.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -27,7 +25,7 @@ REPORT_INTERVAL_NS: Final = 200 * _MS
 _STUCK_NS: Final = 1_000 * _MS
 _NO_DEADLINE: Final = 2**64
 
-_Lease = tuple[int, int, int]
+type _Lease = tuple[int, int, int]
 """When it ends by the boot clock and by the wall clock, and the log time that the deadline of a usable copy exceeds."""
 
 
@@ -44,7 +42,7 @@ class _Epoch(CopyTable):
         self.lock = threading.Lock()
 
 
-Asked = tuple[_Epoch, int, int]
+type Asked = tuple[_Epoch, int, int]
 """The epoch that a question was about, and the boot clock and the wall clock before its call began."""
 
 

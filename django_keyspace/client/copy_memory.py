@@ -5,14 +5,12 @@ record gets in at once. Dropping a copy is always safe, so nothing here takes a 
 ``used_bytes`` too high.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from typing import Final
 
-Copy = tuple[bytes, int]
+type Copy = tuple[bytes, int]
 """A record, and its deadline."""
 
 _PLACE_BYTES: Final = 400

@@ -1,7 +1,5 @@
 """Answers safe reads of popular keys from the process's memory, and asks the node for leases along with other calls."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from operator import countOf
 from typing import Any, Final

@@ -7,8 +7,6 @@ has stopped), the read falls back to the network and is counted.
 The engines that use it are in ``replica_engine.py``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import mmap

@@ -1,7 +1,5 @@
 """Tracks since when a location has been down, so that calls wait for a restart but not through a long outage. Sans-IO."""
 
-from __future__ import annotations
-
 import math
 from typing import ClassVar
 

@@ -1,7 +1,5 @@
 """The failures and limits that both retry policies of ``retries.py`` share, and the types of results. Sans-IO."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final

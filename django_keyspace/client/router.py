@@ -3,8 +3,6 @@
 Nearly every call succeeds at the presumed leader, so nothing is prepared for retries until an attempt has failed.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple

@@ -1,7 +1,5 @@
 """Notices a node that does not answer calls whose callers were cancelled before they could report a timeout."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

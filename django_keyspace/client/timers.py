@@ -3,8 +3,6 @@
 freezegun replaces ``time.monotonic``, so a loop's own timers never fire. A thread then does the waiting.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading
@@ -37,7 +35,7 @@ class _ThreadTimer:
             self._callback()
 
 
-Timer = asyncio.TimerHandle | _ThreadTimer
+type Timer = asyncio.TimerHandle | _ThreadTimer
 
 
 def _has_real_clock() -> bool:

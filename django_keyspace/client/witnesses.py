@@ -8,8 +8,6 @@ are a majority. A witness that fails is *set aside*: it is not asked for a while
 is repeated, and the leader asks a majority itself. So threads share this state without a lock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
@@ -78,7 +76,7 @@ class Witness:
             self._aside_s = min(2 * self._aside_s, ASIDE_S_MAX)
 
 
-Reply = tuple[Witness, Any, float]
+type Reply = tuple[Witness, Any, float]
 """A witness, its report or None, and how long the read waited for it."""
 
 

@@ -5,8 +5,6 @@ to the mask. Neither a link nor a series of searches may reveal the rest. So a U
 hash in place of the masked part. A *cursor* is the signed reference of the key at which a page has ended.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import islice

@@ -1,7 +1,5 @@
 """Small charts as SVG, drawn on the server: the page needs no script."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import pairwise

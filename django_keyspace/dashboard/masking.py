@@ -3,8 +3,6 @@
 A session id is a credential: anyone who sees it can log in as that visitor.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """A store's health and main figures, which both the list of stores and the store's own page show."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django_keyspace.dashboard.sources import attempt, health_and_nodes, statistics_of, target_of

@@ -1,7 +1,5 @@
 """The admin's entry for stores. Every site with the admin imports this module, so the views are loaded on first use."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from typing import Any, Final

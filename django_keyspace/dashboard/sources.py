@@ -7,13 +7,11 @@ session ids, and other text through ``plain``, which makes it printable.
 A section that fails shows its error, and the others still appear.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from datetime import UTC, datetime
 from itertools import pairwise
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from django.core.management.base import CommandError
 from django.utils import timezone
@@ -37,7 +35,6 @@ from django_keyspace.tools.top import hit_period, leader_of, measure_top, slow_c
 SURVEY_MS: Final = 500
 """How long the page counts calls."""
 ROWS: Final = 10
-T = TypeVar("T")
 
 
 def aliases() -> list[str]:
@@ -50,7 +47,7 @@ def target_of(alias: str) -> Target:
     return target_from({"using": alias})
 
 
-def attempt(function: Callable[[], T]) -> tuple[T | None, str]:
+def attempt[T](function: Callable[[], T]) -> tuple[T | None, str]:
     """Call a function, and return ``(result, "")`` or ``(None, error message)``."""
     try:
         return function(), ""

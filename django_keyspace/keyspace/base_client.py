@@ -7,13 +7,11 @@ store, as the tuple ``(name, *arguments)``.
 ``django_keyspace/keyspace/__init__.py`` has the commands themselves. Source: the original's Python API documentation.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 import os
 from collections.abc import Callable, Sequence
-from typing import Any, Concatenate, Final, ParamSpec, TypeVar
+from typing import Any, Concatenate, Final
 
 from django_keyspace.exceptions import ConfigurationError, InvalidArgument, KeyspaceError
 from django_keyspace.keyspace.batches import is_pair, submit
@@ -24,10 +22,6 @@ from django_keyspace.operations import Call, check_call
 from django_keyspace.operations.range_scans import RangeCount, RangeScan
 from django_keyspace.operations.status_codes import Status, Statuses, status_of_error, statuses_of_error
 from django_keyspace.protocol.locations import client_database
-
-P = ParamSpec("P")
-R = TypeVar("R")
-C = TypeVar("C", bound="BaseClient")
 
 WRITE: Final = "writes"
 SAFE: Final = "safe reads"
@@ -49,7 +43,7 @@ class _Batch:
         """The queued operations. A ``set`` may be just a pair of key and value."""
 
 
-def command(
+def command[R, C: BaseClient, **P](
     kind: str, convert: Callable[[Any, bytes], R]
 ) -> Callable[[Callable[Concatenate[C, P], Call]], Callable[Concatenate[C, P], R | None]]:
     """Turn a method that builds a call into a client method that runs the call, or queues it if a batch is open.

@@ -7,8 +7,6 @@ A batch is not atomic. If a piece's reply is lost, that piece may or may not hav
 No command is applied twice.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence, Set
 from itertools import groupby
 from typing import Any, Final
@@ -35,7 +33,7 @@ _WRITES_RETURNING_RECORDS: Final = frozenset(
 _COMPRESSED_BYTES_MIN: Final = 8
 """No compressed payload is shorter."""
 
-Execute = Callable[..., Any]
+type Execute = Callable[..., Any]
 
 
 def submit(

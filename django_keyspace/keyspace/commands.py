@@ -8,8 +8,6 @@ A *call* is an operation for the store, as the tuple ``(name, database, *argumen
 original's Python API documentation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
@@ -27,7 +25,7 @@ from django_keyspace.store.records.record import (
 )
 from django_keyspace.store.records.tag_records import UNCOUNTED_KEY
 
-Text = str | bytes
+type Text = str | bytes
 
 _TEXT = int(ValueType.TEXT)
 _BYTES = int(ValueType.BYTES)

@@ -1,7 +1,5 @@
 """``client.result``: the outcome of a Keyspace client's last call."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -9,7 +7,7 @@ from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.keyspace.commands import Text
 from django_keyspace.operations.status_codes import Status, Statuses
 
-Row = tuple[Status, Text, Text | None]
+type Row = tuple[Status, Text, Text | None]
 """Status, key and value of a command, or of a row of a listing."""
 
 

@@ -1,7 +1,5 @@
 """How often, and after which pauses, a write is tried again when it loses to other writers."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterator
 from typing import Final

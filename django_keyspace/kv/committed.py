@@ -4,8 +4,6 @@ These reads ignore ``kv.atomic()``. They serve the schema, repairs, and the code
 must also work inside a block reads through an ``Access`` (``access/choice.py``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Final
 

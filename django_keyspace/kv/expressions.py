@@ -1,7 +1,5 @@
 """``kv.F`` and ``kv.Value``: expressions with Python's arithmetic, where Django's have that of SQL."""
 
-from __future__ import annotations
-
 import operator
 from collections.abc import Callable, Iterator, Mapping
 from decimal import Decimal

@@ -28,8 +28,6 @@ Values of any length can be indexed. If the key of an entry would be too long, i
 equal values.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import repeat

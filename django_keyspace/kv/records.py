@@ -1,14 +1,12 @@
 """The state of an object's record. Pickled objects refer to this module."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django_keyspace.store.records.record import unpack_header
 
-Data = dict[str, Any]
+type Data = dict[str, Any]
 """Stored values by name."""
-Found = tuple[bytes, bytes]
+type Found = tuple[bytes, bytes]
 """An object's key in its ordered form, and its record."""
 
 

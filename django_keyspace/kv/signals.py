@@ -6,8 +6,6 @@ Django's receivers without a sender expect models with tables, and are never cal
 and ``post_delete``. The sender is the model's class. Async methods await async receivers.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from asgiref.sync import async_to_sync, sync_to_async

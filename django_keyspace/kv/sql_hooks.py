@@ -1,7 +1,5 @@
 """Finds the parts of a model's class that only a table would use. Ignoring them would store or show other values."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 

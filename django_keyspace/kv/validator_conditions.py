@@ -1,7 +1,5 @@
 """Lets REST framework validate a unique constraint that has a condition. Like ``django_internals.py``, it uses private names."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Mapping
 from typing import Any, NamedTuple

@@ -5,8 +5,6 @@ Code that was written for kt catches these names; code that was written for this
 ``NotANumber``. The combined classes are made here, once, so that they can be pickled.
 """
 
-from __future__ import annotations
-
 from typing import ClassVar, Final
 
 from django_keyspace.exceptions import (

@@ -5,8 +5,6 @@ record under either. A new record gets the name under which releases before 0.19
 ``set_bulk``, and the ``str()`` in other calls.
 """
 
-from __future__ import annotations
-
 from django_keyspace.kyoto.arguments import encode_key, encode_name
 from django_keyspace.operations import ops
 from django_keyspace.operations.steps import Steps

@@ -1,7 +1,5 @@
 """kt's ``TokyoTyrant`` client."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 

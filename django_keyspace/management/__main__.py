@@ -3,8 +3,6 @@
 They work as with ``manage.py``. Unless ``--settings`` is given, the settings contain only this package.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Asks for confirmation before a command does something irreversible."""
 
-from __future__ import annotations
-
 import sys
 from argparse import ArgumentParser
 

@@ -1,7 +1,5 @@
 """Finds the data of the node that ``keyspace_node`` runs when it is given no arguments."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

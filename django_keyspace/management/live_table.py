@@ -1,7 +1,5 @@
 """A table of a running cluster that is redrawn each second: in place on a terminal, elsewhere as lines."""
 
-from __future__ import annotations
-
 import shutil
 import textwrap
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Runs the nodes of a development cluster on this machine, as child processes."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Finds the stock commands that this app extends."""
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Formats a node's log: lines of text, or one JSON object per line."""
 
-from __future__ import annotations
-
 import json
 import logging
 import sys

@@ -1,7 +1,5 @@
 """Notices that a running node's next start could not write its data folder, or would not find its scripts."""
 
-from __future__ import annotations
-
 import glob
 import os
 from collections.abc import Callable, Sequence

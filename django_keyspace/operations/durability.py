@@ -4,8 +4,6 @@ The rule is that what may not be evicted is synced, unless a weaker durability i
 ``client/embedded.py``, and a single node in ``node/server/synced_replies.py``. A cluster syncs every write anyway.
 """
 
-from __future__ import annotations
-
 from enum import StrEnum
 from typing import Any, Final
 

@@ -8,8 +8,6 @@ may also fail to unpack a malformed call, which ``passes_fast_check`` takes for 
 validity and reports errors. A test compares the two.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -192,7 +190,7 @@ def _is_valid_at(call: Any, limits: Limits) -> bool:
     )
 
 
-_Check = Callable[[Any, Limits], bool]
+type _Check = Callable[[Any, Limits], bool]
 
 _FAST_WRITE_CHECKS: Final[dict[str, _Check]] = {
     "set": _is_valid_set,

@@ -6,8 +6,6 @@ while it has a *lease*. A write *revokes* the marks of the keys that it changes,
 A client asks with a :data:`Question`, which travels with a read or a write. The reply may then have a :data:`Grant`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 
@@ -18,19 +16,19 @@ WAIT_MS: Final = 24
 MARKS_MAX: Final = 10_000
 """The most records that a node marks."""
 
-Uses = tuple[int, Sequence[bytes], Sequence[int]] | tuple[int, Sequence[bytes], Sequence[int], int]
+type Uses = tuple[int, Sequence[bytes], Sequence[int]] | tuple[int, Sequence[bytes], Sequence[int], int]
 """The reads that a client has answered from memory: the number of hits, the keys, and how often each was read.
 
 The number of reads of invalidated values follows, unless it is 0, or the node's hello lacks ``MISSES_EXTRA``.
 """
 
-Question = tuple[str, int, int, int, bool, Uses | None]
+type Question = tuple[str, int, int, int, bool, Uses | None]
 """The extra's name, the database, the client's epoch and position, whether it wants its lease renewed, and its uses.
 
 An *epoch* is the random name of a list of revoked keys, and the *position* is how many of those the client has seen.
 """
 
-Grant = tuple[int, int, Sequence[bytes] | None, int, Sequence[int]]
+type Grant = tuple[int, int, Sequence[bytes] | None, int, Sequence[int]]
 """The node's epoch and position, the keys revoked since the client's position, the log time, and the marked records.
 
 None in place of the keys revokes all copies. A marked record is given as its index among the keys of the read.

@@ -1,7 +1,5 @@
 """Names for Redis keys that are longer than a store allows. Stored data depends on this form, so it must not change."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from hashlib import sha256
 from typing import Final

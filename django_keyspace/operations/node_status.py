@@ -1,7 +1,5 @@
 """The type of the reply to ``node_status``, which a node builds and the commands and the admin page read."""
 
-from __future__ import annotations
-
 from typing import Required, TypedDict
 
 

@@ -4,8 +4,6 @@ Each function yields one operation and returns its result, so mypy checks both. 
 them, and a test compares the two. Fast paths and the wire use the plain tuples.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Literal
 
@@ -13,8 +11,8 @@ from django_keyspace.operations import Call, Expire, Value
 from django_keyspace.operations.results import Members, StoreStatus
 from django_keyspace.operations.steps import Steps
 
-Presence = Literal["always", "absent", "present"]
-Condition = Sequence[object]
+type Presence = Literal["always", "absent", "present"]
+type Condition = Sequence[object]
 """See ``condition`` in ``__init__.py``."""
 
 

@@ -4,8 +4,6 @@ A node decodes and checks a list on its event loop, which takes long for the 100
 packed rows as a single value, and the scan unpacks them on its thread.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Makes the error of a call that writes in parts say how far the call has got."""
 
-from __future__ import annotations
-
 import re
 from typing import Final, Self
 

@@ -5,16 +5,14 @@ voters was in the leader's term after the read began, no later leader can have b
 every write that had finished by then. ``docs/internals/consensus.md`` has the argument.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
 from django_keyspace.operations import BY_KEY, DATA_READS, Call, may_take_long, named_keys
 
-Claim = tuple[str, int, str, Sequence[str]]
+type Claim = tuple[str, int, str, Sequence[str]]
 """The cluster's id, the leader's term, its member id, and the ids of the voters."""
-TermReport = tuple[str, int, str]
+type TermReport = tuple[str, int, str]
 """The cluster's id, a follower's term, and its member id."""
 
 LOOKUPS: Final = frozenset({"get", "get_many"})

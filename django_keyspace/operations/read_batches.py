@@ -1,7 +1,5 @@
 """Sends a batch that only reads as a safe read, which needs neither the writer lock nor an entry in the log."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any

@@ -1,10 +1,8 @@
 """Types of the operations' results that have several parts."""
 
-from __future__ import annotations
-
 from typing import Literal, TypedDict
 
-Role = Literal["voter", "learner", "node"]
+type Role = Literal["voter", "learner", "node"]
 """A member's role. ``node`` stands for a member whose log is in etcd, where members do not vote."""
 
 

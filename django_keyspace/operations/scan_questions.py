@@ -12,8 +12,6 @@ The named tuples travel as plain lists, and nodes of earlier releases read them.
 ``docs/internals/models.md`` has a worked example.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
@@ -22,11 +20,11 @@ UNLIMITED: Final = sys.maxsize
 SMALL: Final = 4_096
 """A plan with fewer rows is small: one scan returns its records."""
 
-Bounds = tuple[bytes, bytes]
+type Bounds = tuple[bytes, bytes]
 """An inclusive lower bound and an exclusive upper bound."""
-Ranges = Sequence[Bounds]
+type Ranges = Sequence[Bounds]
 """Bounds in ascending order that do not overlap."""
-Probes = Sequence[bytes | set[bytes]]
+type Probes = Sequence[bytes | set[bytes]]
 """Prefixes. Within a scan, a set of objects' keys can stand in for one."""
 
 

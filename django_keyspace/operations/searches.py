@@ -1,7 +1,5 @@
 """Steps that count or search the keys of a database. The store answers in slices, which these steps put together."""
 
-from __future__ import annotations
-
 from django_keyspace.operations import PAGE_ROWS_MAX, ops
 from django_keyspace.operations.range_scans import RangeCount
 from django_keyspace.operations.steps import Steps

@@ -4,8 +4,6 @@ A ``clear`` that has to keep non-evictable records visits every key. So the clie
 node has reached the last key. The ``clear`` that follows finds little to do.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Final
 

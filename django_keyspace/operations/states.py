@@ -4,8 +4,6 @@ A *held state* is a read transaction that a store keeps open under a name, toget
 in it. It lives in one process's memory, and may end at any time: see ``store/concurrency/held_states.py``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 

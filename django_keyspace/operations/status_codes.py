@@ -4,8 +4,6 @@ The codes follow "Status codes" in Keyspace's Python API documentation. ``cache.
 them.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Final, NamedTuple
 

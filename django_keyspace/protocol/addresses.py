@@ -1,7 +1,5 @@
 """Parses the addresses of nodes in ``LOCATION``, in a node's flags and in clients' arguments."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections.abc import Iterable

@@ -8,8 +8,6 @@ A *part* is one msgpack object, or only the header of an array or a map. Its fir
 bytes may then have a length field, which is followed by their content.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from io import BytesIO
 from typing import Any, Final, NoReturn

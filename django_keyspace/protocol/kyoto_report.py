@@ -1,7 +1,5 @@
 """Status reports with the field names of Kyoto Tycoon and Tokyo Tyrant."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

@@ -4,8 +4,6 @@ Packing a 50 MB value for every peer blocks the event loop long enough for a nod
 around large values is packed. A frame is sliced as the connection accepts data; a log entry is joined once.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Any, Final
 

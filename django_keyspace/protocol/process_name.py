@@ -1,7 +1,5 @@
 """Describes the client's process to a node, so that operators see who is connected."""
 
-from __future__ import annotations
-
 import os
 import socket
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Redis' glob patterns: ``*``, ``?``, ``[a-z]``, ``[^a]``, and a backslash that escapes the next byte."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Final

@@ -4,8 +4,6 @@ Consecutive releases work together. The versions of the protocols cannot enforce
 optional fields. So each hello also names its sender's release.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

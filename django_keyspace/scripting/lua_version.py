@@ -1,7 +1,5 @@
 """Chooses the version of Lua for a Redis client's script. The source alone decides, so a script never alternates."""
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 from typing import Final

@@ -3,8 +3,6 @@
 These servers store bytes without a type, so everything is read and written as plain bytes here: see ``plain_values.py``.
 """
 
-from __future__ import annotations
-
 import copy
 import logging
 import os

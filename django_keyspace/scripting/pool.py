@@ -4,8 +4,6 @@ A worker never outlives its parent for long: it exits when its input pipe closes
 inherited, which still belong to the parent.
 """
 
-from __future__ import annotations
-
 import atexit
 import importlib.util
 import logging
@@ -49,7 +47,7 @@ NO_LUA_ON_WINDOWS: Final = (
     "Nothing was changed."
 )
 
-Interrupted = Callable[[], None]
+type Interrupted = Callable[[], None]
 """Called periodically while waiting for a worker. Raises to end the wait."""
 
 

@@ -1,7 +1,5 @@
 """Reads Lua source files."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from typing import Any, Final
@@ -10,7 +8,7 @@ from django_keyspace._utils.textfiles import read_text
 from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.operations.arguments import SCRIPT_NAME_CHARACTERS_MAX
 
-Source = tuple[str, str]
+type Source = tuple[str, str]
 """A name for messages, and the text."""
 
 FILE_BYTES_MAX: Final = 1_000_000

@@ -1,7 +1,5 @@
 """Codecs, checksums and regular expressions for Kyoto Tycoon and Tokyo Tyrant scripts."""
 
-from __future__ import annotations
-
 import binascii
 import bz2
 import hashlib

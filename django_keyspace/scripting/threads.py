@@ -1,12 +1,10 @@
 """Threads that run scripts for event loops, with a bounded queue."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from django_keyspace._platform import call_with_signals_blocked, register_at_fork
 from django_keyspace.exceptions import Overloaded
@@ -14,8 +12,6 @@ from django_keyspace.scripting.pool import WORKERS_MAX
 
 WAITING_MAX: Final = 256
 """Scripts that may run or wait for a thread; more are refused."""
-
-R = TypeVar("R")
 
 
 class ScriptThreads:
@@ -37,7 +33,7 @@ class ScriptThreads:
         self._executor: ThreadPoolExecutor | None = None
         self._waiting = 0
 
-    def submit(self, work: Callable[[], R]) -> Future[R]:
+    def submit[R](self, work: Callable[[], R]) -> Future[R]:
         """Run a function on one of the threads.
 
         Raises:
@@ -53,7 +49,7 @@ class ScriptThreads:
         future.add_done_callback(self._on_script_done)
         return future
 
-    def _on_script_done(self, future: Future[R]) -> None:
+    def _on_script_done[R](self, future: Future[R]) -> None:
         with self._lock:
             self._waiting -= 1
 

@@ -20,7 +20,7 @@ from django_keyspace.store.records.record import deadline_of, revision_of
 if TYPE_CHECKING:
     from django_keyspace.store.environment.environment import Environment
 
-Condition = tuple[Any, ...]
+type Condition = tuple[Any, ...]
 _CHANGE_BYTES: Final = 128
 _CHANGES_PER_CHECK: Final = 1_000
 

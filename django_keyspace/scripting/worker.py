@@ -11,8 +11,6 @@ escapes from Lua anyway, resource limits keep the process from opening files or 
 seccomp filter, where Linux has it, also keeps it from executing another program and from sending signals.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 import sys

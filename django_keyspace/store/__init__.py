@@ -1,7 +1,5 @@
 """Local storage: opens an LMDB store and runs operations on it. Uses neither the network nor Django."""
 
-from __future__ import annotations
-
 from django_keyspace.store.options import Counters, StoreOptions
 from django_keyspace.store.stores.base import BaseStore
 from django_keyspace.store.stores.registry import forget_store, open_store, shutdown_all

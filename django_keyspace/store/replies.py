@@ -7,16 +7,12 @@ earlier releases apply it in full. So it continues without keeping its results, 
 Dropping a reply never changes the stored state. The exactly-once table would not have kept a result of that size either.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from django_keyspace.exceptions import KeyspaceError, UnknownOutcome, ValueTooLarge
 from django_keyspace.operations import Call
 from django_keyspace.operations.steps import Steps
-
-T = TypeVar("T")
 
 NO_LIMIT: Final = 2**62
 _ITEM_BYTES: Final = 16
@@ -64,18 +60,18 @@ class ReplyBudget:
         self._error = error
         self._limit_bytes = self._room_bytes = limit_bytes
 
-    def spend(self, part: T) -> T:
+    def spend[T](self, part: T) -> T:
         """Count a part and return it. Raises the error once the limit is exceeded."""
         self._room_bytes -= size_of(part)
         if self._room_bytes < 0:
             raise self._error(self._limit_bytes)
         return part
 
-    def collect(self, parts: Iterable[T]) -> list[T]:
+    def collect[T](self, parts: Iterable[T]) -> list[T]:
         """Return the parts as a list. Pass an iterator, so that no part is made after the limit is exceeded."""
         return list(parts if self._limit_bytes >= NO_LIMIT else map(self.spend, parts))
 
-    def run(self, steps: Steps[T]) -> Steps[T]:
+    def run[T](self, steps: Steps[T]) -> Steps[T]:
         """Run steps that gather the results of their reads, and count those results.
 
         Each call, result and error passes through unchanged, until a result exceeds the limit.

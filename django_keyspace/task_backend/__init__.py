@@ -4,8 +4,6 @@ The package is not called ``tasks``, because Celery imports that module from eve
 no model, since a site may use ``@retry`` with another backend.
 """
 
-from __future__ import annotations
-
 import django
 from django.core.exceptions import ImproperlyConfigured
 

@@ -1,7 +1,5 @@
 """The admin's pages for tasks. They show tasks, retry failed ones, and delete them, but edit none."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from django.contrib import admin, messages

@@ -1,7 +1,5 @@
 """The backend's exceptions, and the form in which a task keeps the errors of its attempts."""
 
-from __future__ import annotations
-
 from traceback import format_exception
 from typing import Final
 
@@ -9,7 +7,7 @@ from django.tasks.exceptions import InvalidTaskBackend
 
 from django_keyspace.exceptions import ConfigurationError
 
-StoredError = dict[str, str]
+type StoredError = dict[str, str]
 """The arguments of Django's ``TaskError``."""
 
 _TRACEBACK_BYTES: Final = 10_000

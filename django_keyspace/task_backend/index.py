@@ -4,8 +4,6 @@ A *lane* is the entries with one status, backend, queue and rank, in the order o
 ``due_us`` would pass every deferred task of a higher priority. This module reads only the beginning of each lane.
 """
 
-from __future__ import annotations
-
 import random
 from bisect import bisect_left
 from collections.abc import Collection, Iterator, Sequence

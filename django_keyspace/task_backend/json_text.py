@@ -1,7 +1,5 @@
 """The stored form of arguments and return values."""
 
-from __future__ import annotations
-
 import json
 
 from django.utils.json import normalize_json

@@ -4,8 +4,6 @@ Workers of two releases share these objects. A new index would need ``keyspace_r
 Moments that workers compare are microseconds since the epoch, which mean the same under every ``TIME_ZONE``.
 """
 
-from __future__ import annotations
-
 import time
 from typing import Any, Final
 

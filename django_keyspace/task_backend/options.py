@@ -1,7 +1,5 @@
 """Validates an entry of ``TASKS``, apart from its schedules."""
 
-from __future__ import annotations
-
 import difflib
 from collections.abc import Collection, Mapping
 from typing import Any, Final, NamedTuple

@@ -7,7 +7,7 @@ import logging
 import random
 from collections.abc import Callable
 from datetime import timedelta
-from typing import Any, Final, NamedTuple, TypeVar, overload
+from typing import Any, Final, NamedTuple, overload
 
 from django.tasks import Task, TaskResult
 
@@ -18,8 +18,7 @@ from django_keyspace.exceptions import InvalidArgument
 
 logger = logging.getLogger("django_keyspace.tasks")
 
-Backoff = Callable[[BaseException, Any], float | timedelta | None]
-Target = TypeVar("Target")
+type Backoff = Callable[[BaseException, Any], float | timedelta | None]
 
 _POLICY: Final = "_keyspace_retry"
 """The attribute of a task's function that has its :class:`_Policy`."""
@@ -35,9 +34,9 @@ class _Policy(NamedTuple):
 
 
 @overload
-def retry(function: Target, /) -> Target: ...
+def retry[Target](function: Target, /) -> Target: ...
 @overload
-def retry(*, max_attempts: int = 5, backoff: Backoff | None = None) -> Callable[[Target], Target]: ...
+def retry[Target](*, max_attempts: int = 5, backoff: Backoff | None = None) -> Callable[[Target], Target]: ...
 def retry(function: Any = None, /, *, max_attempts: int = 5, backoff: Backoff | None = None) -> Any:
     """Run a task again if it raises. Put this decorator above or below ``@task``. Other backends ignore it.
 

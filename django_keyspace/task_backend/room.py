@@ -4,8 +4,6 @@ The reserve has several records. The site's tasks need the *main* one. The succe
 and need only the *margin*. A claim rewrites its whole task, so a large task also needs a record of at least its size.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Callable

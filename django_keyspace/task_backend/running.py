@@ -3,8 +3,6 @@
 Such a call may wait out an outage and use the reserve. An error would fail the task halfway, and lose its successor.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Final

@@ -1,7 +1,5 @@
 """Fires a schedule once across all workers. The task commits with the time of the firing, so there is no leader."""
 
-from __future__ import annotations
-
 import contextlib
 
 from django_keyspace import kv

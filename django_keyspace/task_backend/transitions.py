@@ -9,8 +9,6 @@ A claim stores a random token, and its worker changes the task only while that t
 whose task was rescued, and makes it safe to repeat a write whose outcome is unknown.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
@@ -27,7 +25,7 @@ from django_keyspace.task_backend.errors import WorkerLost, with_error
 from django_keyspace.task_backend.models import FAILED, READY, RUNNING, StoredTask, microseconds, now_us
 from django_keyspace.task_backend.options import Options
 
-Changes = dict[str, Any]
+type Changes = dict[str, Any]
 """New values by the names of their fields."""
 
 LOSSES_MAX: Final = 3

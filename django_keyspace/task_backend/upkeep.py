@@ -1,7 +1,5 @@
 """What a worker does beside its tasks: it renews its leases, rescues the tasks of dead workers, and fires schedules."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The process of ``manage.py keyspace_worker``. It polls for tasks, waits out outages, and stops at a signal."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import queue

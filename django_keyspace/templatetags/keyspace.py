@@ -1,7 +1,5 @@
 """``{% load keyspace %}``"""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from typing import Any

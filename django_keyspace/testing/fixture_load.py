@@ -4,8 +4,6 @@ Django loads them before each test, and flushes the tables afterwards. But the f
 the test's savepoint. Its objects would stay, and every later load would add them again.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from typing import Any

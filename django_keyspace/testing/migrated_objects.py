@@ -9,8 +9,6 @@ A *dump* holds the raw records of models, by alias and key: objects, index entri
 table also has a row with its format, unless it is from release 0.3.0.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from typing import Any, Final
@@ -33,7 +31,7 @@ _FORMAT_ALIAS: Final = ""
 _FORMAT_ROW: Final = {_FORMAT_ALIAS: {b"format": b"2"}}
 """A table without this row is from release 0.3.0. It includes the objects of fixtures, so it replaces them, as it did then."""
 
-Dump = dict[str, Records]
+type Dump = dict[str, Records]
 
 
 @contextlib.contextmanager

@@ -4,8 +4,6 @@
 yours.
 """
 
-from __future__ import annotations
-
 import contextlib
 from typing import Any
 

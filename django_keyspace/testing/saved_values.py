@@ -1,7 +1,5 @@
 """Saves and restores the cache records that are more than their bytes: collections and tagged values."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
@@ -16,7 +14,7 @@ from django_keyspace.store.records.tag_records import (
     with_digest,
 )
 
-Execute = Callable[..., Any]
+type Execute = Callable[..., Any]
 
 
 class SavedCollection(bytes):

@@ -1,7 +1,5 @@
 """Gives each worker of ``manage.py test --parallel`` its own stores, with a copy of the objects of data migrations."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

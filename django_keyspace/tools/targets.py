@@ -1,7 +1,5 @@
 """Resolves ``--alias`` and ``--location`` to the folder, node or cluster on which a command works."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

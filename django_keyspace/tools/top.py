@@ -1,7 +1,5 @@
 """Collects the load of a folder or of nodes: largest prefixes, most used keys and slow calls."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from time import sleep

@@ -1,7 +1,5 @@
 """Sets up the admin for ``manage.py demo``. Import this module only if the admin is installed."""
 
-from __future__ import annotations
-
 from django.contrib.auth.hashers import make_password
 from django.contrib.auth.models import User
 from django.core.management import call_command

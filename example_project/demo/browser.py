@@ -1,7 +1,5 @@
 """A small browser for ``demo --check``: follows links and redirects, keeps cookies, reads pages as text."""
 
-from __future__ import annotations
-
 import re
 import time
 import urllib.error

@@ -1,7 +1,5 @@
 """What the cache holds and how it fares, for the page /cache/."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any

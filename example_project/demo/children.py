@@ -1,7 +1,5 @@
 """Processes that the demo starts, and sees to the end of."""
 
-from __future__ import annotations
-
 import os
 import queue
 import signal

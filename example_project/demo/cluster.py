@@ -1,7 +1,5 @@
 """Three nodes for ``demo --cluster``: started, awaited until one leads, ended; and the status page's switch for them."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import socket

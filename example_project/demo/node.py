@@ -1,7 +1,5 @@
 """A node process for ``demo --node``: started, awaited until it answers, ended."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Where this site's store is."""
 
-from __future__ import annotations
-
 from urllib.parse import urlsplit
 
 from django.conf import settings

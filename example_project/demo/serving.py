@@ -1,7 +1,5 @@
 """The demo's own server: Django's threaded development server without its reloader, on a port that is free."""
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

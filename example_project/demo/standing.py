@@ -3,8 +3,6 @@
 No node has to lead for this, and the cache is not asked: the page is there when nothing else is.
 """
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import dataclass, field
 from typing import Any

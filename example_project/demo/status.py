@@ -1,7 +1,5 @@
 """The page /status/: how the store is, kept up to date; and, in ``demo --cluster``, a switch for each node."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 from ipaddress import ip_address
 from typing import Any

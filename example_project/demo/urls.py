@@ -1,7 +1,5 @@
 """URLs of the cache report and the status page."""
 
-from __future__ import annotations
-
 from django.urls import path
 
 from demo import cache_report, status

@@ -4,8 +4,6 @@ Two server processes share one cache here, as the workers of a real site do: wha
 remembers, the other must see.
 """
 
-from __future__ import annotations
-
 import re
 import statistics
 import time

@@ -1,7 +1,5 @@
 """The part of ``demo --check`` that keeps bookmarks: adds, filters, changes them, and lets two tabs collide."""
 
-from __future__ import annotations
-
 import re
 
 from demo.browser import Answer, Browser

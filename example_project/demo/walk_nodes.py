@@ -1,7 +1,5 @@
 """The part of ``demo --check`` that looks at the status page; on a cluster it kills the leader, and visits go on meanwhile."""
 
-from __future__ import annotations
-
 import json
 import re
 import threading

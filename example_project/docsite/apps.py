@@ -1,7 +1,5 @@
 """The app that ``with_admin.py`` adds, whose SQL database holds the staff."""
 
-from __future__ import annotations
-
 from django.apps import AppConfig
 
 from django_keyspace import tags

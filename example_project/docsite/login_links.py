@@ -1,7 +1,5 @@
 """One-time links that log a user in to the admin without a password."""
 
-from __future__ import annotations
-
 import secrets
 from hashlib import sha256
 

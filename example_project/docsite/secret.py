@@ -1,7 +1,5 @@
 """The site's secret key, made once and kept in a file that only its owner can read."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import tempfile

@@ -16,8 +16,6 @@ Environment variables:
 * ``DEMO_DEBUG``: ``1`` for Django's debug pages.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The page ``/staff/``. Its fragment declares no tags, and still follows each change of a user or a group."""
 
-from __future__ import annotations
-
 from django.contrib.admin.views.decorators import staff_member_required
 from django.contrib.auth.models import User
 from django.http import HttpRequest, HttpResponse

@@ -1,7 +1,5 @@
 """Addresses of the example site: its two apps, and the admin if it is installed."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from django.apps import apps

@@ -1,7 +1,5 @@
 """The site's settings with Django's admin, whose users and history need a SQL database. ``manage.py`` uses them."""
 
-from __future__ import annotations
-
 from docsite import settings as site
 from docsite.settings import *  # noqa: F403
 

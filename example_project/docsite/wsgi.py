@@ -1,7 +1,5 @@
 """WSGI entry point, for any server that runs one: ``gunicorn --chdir example_project docsite.wsgi``."""
 
-from __future__ import annotations
-
 import os
 
 from django.core.wsgi import get_wsgi_application

@@ -1,7 +1,5 @@
 """The visitors' bookmarks in Django's admin."""
 
-from __future__ import annotations
-
 from django.contrib import admin
 from django.db.models import TextField
 from django.forms import ModelForm

@@ -1,7 +1,5 @@
 """Views that list, edit and delete bookmarks, and resolve conflicting edits."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -5,8 +5,6 @@ packages, its name is an ordinary public one, and it is not known to act when it
 is imported only after ``find_module`` has accepted it.
 """
 
-from __future__ import annotations
-
 import difflib
 import importlib.metadata
 import importlib.util

@@ -1,7 +1,5 @@
 """The site's content security policy."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from django.http import HttpRequest, HttpResponse

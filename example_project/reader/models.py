@@ -3,8 +3,6 @@
 They live on the alias ``records``, whose writes are on the disk when they return, and which nothing evicts.
 """
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 from django.core.exceptions import ValidationError

@@ -1,7 +1,5 @@
 """Completion and "did you mean" for module names, from one key per top-level module."""
 
-from __future__ import annotations
-
 from django.http import HttpRequest, JsonResponse
 from django.views.decorators.http import require_safe
 

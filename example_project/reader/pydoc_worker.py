@@ -5,8 +5,6 @@ the site: the parent process (rendering.py) gives a scrubbed environment and a t
 from this program's standard output, to which the imported module has no access. Uses nothing but the standard library.
 """
 
-from __future__ import annotations
-
 import importlib
 import inspect
 import json

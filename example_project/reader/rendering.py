@@ -3,8 +3,6 @@
 ``page:NAME`` holds the HTML, ``cold:NAME`` the render time in milliseconds, and ``failed:NAME`` a recent error.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Render the modules of a package in the background. ``urls.py`` offers this only on Django 6, which has ``django.tasks``."""
 
-from __future__ import annotations
-
 import contextlib
 
 from django.http import Http404, HttpRequest, HttpResponse

@@ -1,7 +1,5 @@
 """A one-line tip for each module, which any visitor can edit."""
 
-from __future__ import annotations
-
 from django.http import Http404, HttpRequest, HttpResponse
 from django.shortcuts import redirect, render
 from django.views.decorators.http import require_http_methods

@@ -1,7 +1,5 @@
 """Topics of the standard library, as the module list groups them. A module in no row goes to "Other modules"."""
 
-from __future__ import annotations
-
 TOPICS: dict[str, str] = {
     "Text": "difflib readline re reprlib rlcompleter string stringprep textwrap unicodedata",
     "Data types": (

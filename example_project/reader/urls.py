@@ -1,7 +1,5 @@
 """The reader's URLs."""
 
-from __future__ import annotations
-
 import django
 from django.urls import path, register_converter
 

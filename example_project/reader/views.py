@@ -1,7 +1,5 @@
 """A view counter, a most-read list and a rate limit, followed by the views that use them."""
 
-from __future__ import annotations
-
 import math
 import platform
 import sys

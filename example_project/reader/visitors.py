@@ -1,7 +1,5 @@
 """Visitors and their recently read modules, stored in key-value models."""
 
-from __future__ import annotations
-
 import secrets
 from datetime import timedelta
 

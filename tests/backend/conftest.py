@@ -1,7 +1,5 @@
 """A cache in a folder or on a node, and processes that use it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

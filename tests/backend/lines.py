@@ -1,7 +1,5 @@
 """Runs a callback at each line of a function, as signal handlers and the garbage collector can."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

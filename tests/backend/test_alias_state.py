@@ -1,7 +1,5 @@
 """State that cache objects share (engines, descriptors), the status per task, and unreadable records."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import threading

@@ -1,7 +1,5 @@
 """Batches and atomic blocks hide neither an error, nor a write outside the block, nor a false result."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """System checks for settings and folders. They must not open a store."""
 
-from __future__ import annotations
-
 import io
 import sys
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """``DurableCache`` is the same as a ``KeyspaceCache`` with two settings."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

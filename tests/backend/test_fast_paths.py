@@ -1,7 +1,5 @@
 """The fast paths of the cache give what their general paths give, on values where the two could differ."""
 
-from __future__ import annotations
-
 import asyncio
 import enum
 import itertools

@@ -1,7 +1,5 @@
 """A full cache keeps the records in use, on each engine: sessions, counters, guards and locks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path

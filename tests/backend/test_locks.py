@@ -1,7 +1,5 @@
 """Locks across threads, tasks and processes: exclusion, fencing tokens, and cleanup after a holder dies."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

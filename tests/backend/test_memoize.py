@@ -1,7 +1,5 @@
 """``memoize`` with Django's settings, models and argument types."""
 
-from __future__ import annotations
-
 import asyncio
 import builtins
 import sys

@@ -1,7 +1,5 @@
 """The ``key`` and ``tags`` functions of ``memoize`` get a call's arguments in whichever way they were passed."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import count
 from pathlib import Path

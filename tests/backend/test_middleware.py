@@ -1,7 +1,5 @@
 """The session token: its content, its cookie, and the rejection of foreign tokens."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable

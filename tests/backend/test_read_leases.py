@@ -1,7 +1,5 @@
 """With default options, popular values come from memory, and a read still sees every completed write."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

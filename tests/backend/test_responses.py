@@ -1,7 +1,5 @@
 """``set`` in a post-render callback does not replace the page by its result."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

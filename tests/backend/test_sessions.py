@@ -1,7 +1,5 @@
 """The session engine. ``tests/django_suite`` runs Django's own tests on it."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 from collections.abc import Callable

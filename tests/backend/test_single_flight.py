@@ -1,7 +1,5 @@
 """Single flight, stale values and memoize across threads, tasks and processes, and during outages."""
 
-from __future__ import annotations
-
 import asyncio
 import datetime
 import socket

@@ -1,7 +1,5 @@
 """An exception from a signal handler, such as a task's time limit, reaches the site instead of turning into a miss."""
 
-from __future__ import annotations
-
 import gc
 import signal
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Slow calls are recorded in the store's folder."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Smoke run of the benchmark of an aged cache."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Smoke run of the comparison with the ancestors, and its cleanup."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

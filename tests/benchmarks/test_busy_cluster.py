@@ -1,7 +1,5 @@
 """The benchmark of a busy cluster prints its table."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from contextlib import ExitStack

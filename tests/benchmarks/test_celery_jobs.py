@@ -1,7 +1,5 @@
 """The benchmark of Celery's brokers runs, and tells a server's processor time from its worker's."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

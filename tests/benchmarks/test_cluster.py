@@ -1,7 +1,5 @@
 """Smoke run of the cluster benchmark against our own nodes."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

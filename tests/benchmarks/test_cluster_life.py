@@ -1,7 +1,5 @@
 """A small cluster's life: no visit fails, and every increment counts once."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

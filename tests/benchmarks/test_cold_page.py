@@ -1,7 +1,5 @@
 """The benchmark of a cold page counts the syncs of each server."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

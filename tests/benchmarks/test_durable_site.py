@@ -1,7 +1,5 @@
 """Smoke run of the comparison of sessions and checkouts with those of databases."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

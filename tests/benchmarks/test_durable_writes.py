@@ -1,7 +1,5 @@
 """The benchmark of durable writes counts the syncs of each store."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

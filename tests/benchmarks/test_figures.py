@@ -1,7 +1,5 @@
 """The benchmarks' medians, ratios and ties."""
 
-from __future__ import annotations
-
 import random
 import statistics
 

@@ -1,7 +1,5 @@
 """Smoke run of the benchmark for nodes that follow a log in etcd."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Smoke run of the hit ratio benchmark, which requests the same pages from each cache."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Smoke run of the benchmark of a node's memory."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Smoke run of the comparison of models with the ORM."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """The benchmark of an object's size runs, and agrees with the figure in the guide on models."""
 
-from __future__ import annotations
-
 import json
 import mmap
 import re

@@ -1,7 +1,5 @@
 """Smoke run of the comparison with Redis."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

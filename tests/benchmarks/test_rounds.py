@@ -1,7 +1,5 @@
 """Interleaved rounds, and the servers of a run."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Smoke run of the comparison of kv.atomic() with transactions of databases."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """The benchmarks of single calls and of a whole site run, and the chart shows their figures."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

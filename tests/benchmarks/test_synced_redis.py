@@ -1,7 +1,5 @@
 """The replicated peer of django-redis really waits for two disks, and is left out where Redis cannot do that."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import signal

@@ -1,7 +1,5 @@
 """The benchmark of the task backend runs."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

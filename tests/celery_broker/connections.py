@@ -1,7 +1,5 @@
 """Sends and receives messages on connections of kombu."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from typing import Any

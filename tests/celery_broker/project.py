@@ -1,7 +1,5 @@
 """A site with Celery. As a program, it is Celery's command line for the store in ``JOBS_LOCATION``."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os

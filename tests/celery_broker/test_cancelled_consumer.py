@@ -1,7 +1,5 @@
 """A consumer may be cancelled at any moment, for example by a signal handler."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

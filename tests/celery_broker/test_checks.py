@@ -1,7 +1,5 @@
 """System checks for settings that take jobs or results past the alias without an error."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A chord ends even if its last task finds the store full, and has to use the broker's reserve."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

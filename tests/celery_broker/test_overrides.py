@@ -1,7 +1,5 @@
 """The broker and the result backend on caches whose methods a site has replaced."""
 
-from __future__ import annotations
-
 import functools
 import json
 from base64 import b64decode, b64encode

@@ -1,7 +1,5 @@
 """``channel.client``, through which health checks and metrics read the queues. Redis is the reference."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from itertools import product

@@ -1,7 +1,5 @@
 """The result backend, with the tests in the place of a worker."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Jobs that are sent inside ``kv.atomic()``."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars

@@ -1,7 +1,5 @@
 """A worker's event loop, without a worker. ``test_workers.py`` starts real ones."""
 
-from __future__ import annotations
-
 import socket
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """Real workers, which are killed or lose their node."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """Scripted fake nodes on real sockets."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import threading

@@ -1,7 +1,5 @@
 """A proxy that silently drops connections, as firewalls and load balancers do."""
 
-from __future__ import annotations
-
 import socket
 import threading
 

@@ -1,7 +1,5 @@
 """Makes a call from a thread and on each kind of event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A proxy that records the traffic between clients and a node."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from collections.abc import Callable

@@ -6,8 +6,6 @@ are real; the test replaces only the loop, the network and the clock.
 Run as a module, it reads one Python literal per line and answers with one.
 """
 
-from __future__ import annotations
-
 import ast
 import os
 import signal

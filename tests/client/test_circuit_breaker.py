@@ -1,7 +1,5 @@
 """The circuit breaker: when it opens, which calls pass, and that a refusal is not a failure."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import pickle

@@ -1,7 +1,5 @@
 """How the blocking and the async driver confirm a safe read, against scripted connections."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Reads at a level other than ``safe``."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import AsyncMock, Mock
 

@@ -1,7 +1,5 @@
 """The client's rules of read leases, which ``docs/internals/read-leases.md`` numbers, and the memory of its copies."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Exactly-once writes: duplicates, broken connections, kills, forks, and client sessions."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import subprocess

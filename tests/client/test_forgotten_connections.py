@@ -1,7 +1,5 @@
 """Connections that the network has dropped silently."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A fork waits while one of the package's threads may hold a lock of OpenSSL or of the resolver, but not for the network."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

@@ -1,7 +1,5 @@
 """Calls count real seconds while a test has frozen the clock."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

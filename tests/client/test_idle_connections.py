@@ -1,7 +1,5 @@
 """A pool keeps a limited number of connections after a burst of calls."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any

@@ -1,7 +1,5 @@
 """A client of a node is interrupted, and called again, at every line of its calls."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import threading

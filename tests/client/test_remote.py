@@ -1,7 +1,5 @@
 """The client against real nodes: outages, deadlines, threads, forks and event loops."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

@@ -1,7 +1,5 @@
 """Certificate files that are replaced or expire while a client runs."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Which batches of a coroutine a local replica may answer."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

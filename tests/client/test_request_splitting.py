@@ -1,7 +1,5 @@
 """Calls with more items, or more bytes, than one request to a node takes."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from typing import Any

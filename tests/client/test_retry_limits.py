@@ -1,7 +1,5 @@
 """The client without sockets: locations, messages and retry limits."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """How a client numbers its writes within a session."""
 
-from __future__ import annotations
-
 from django_keyspace.client.deduplication import Request, Sessions
 
 

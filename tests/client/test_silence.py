@@ -1,7 +1,5 @@
 """Cancelled calls teach the client about a node that does not answer, and accuse no healthy one."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

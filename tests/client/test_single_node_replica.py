@@ -1,7 +1,5 @@
 """The local replica of a standalone node has every acknowledged write, so it serves safe reads too."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import grp

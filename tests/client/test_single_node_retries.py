@@ -1,7 +1,5 @@
 """The retries of calls to a single node, without sockets."""
 
-from __future__ import annotations
-
 import contextlib
 import ssl
 from typing import Any

@@ -1,7 +1,5 @@
 """Errors of sockets become errors of this package, with the address of the node."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """Which followers a safe read asks for their term."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django_keyspace.client.retries import Ask

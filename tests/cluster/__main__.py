@@ -1,7 +1,5 @@
 """``python -m tests.cluster --minutes 60``: a long run of fault injection against real nodes."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import secrets

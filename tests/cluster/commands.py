@@ -1,7 +1,5 @@
 """Runs a management command against a cluster."""
 
-from __future__ import annotations
-
 import io
 
 from django.core.management import call_command

@@ -1,7 +1,5 @@
 """A minimal cluster client: tries each node until one serves the call."""
 
-from __future__ import annotations
-
 import contextlib
 from typing import Any
 from urllib.request import urlopen

@@ -7,8 +7,6 @@ It answers each line of its standard input with its statistics as JSON, and prin
 It imports only the package.
 """
 
-from __future__ import annotations
-
 import json
 import mmap
 import sys

@@ -1,7 +1,5 @@
 """Other releases of this package, made of this one's source: with other versions, and with an operation that this one lacks."""
 
-from __future__ import annotations
-
 import hashlib
 import shutil
 from pathlib import Path

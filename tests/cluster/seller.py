@@ -3,8 +3,6 @@
 It prints "ready", waits for a line, and then prints the number of each seat that it has sold.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Local replicas of real nodes that are killed, restarted, wiped and rejoined; and many learners on one machine."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import Iterator

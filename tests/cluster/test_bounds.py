@@ -1,7 +1,5 @@
 """Every operation and command of the tables, repeated over large data, on three nodes with limited memory and space."""
 
-from __future__ import annotations
-
 import contextlib
 import resource
 import sys

@@ -1,7 +1,5 @@
 """Real nodes whose event loop is held up: a busy leader keeps its place, and a blocked one is replaced."""
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 

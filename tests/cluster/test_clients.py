@@ -1,7 +1,5 @@
 """Clients of three real nodes: losing a minority causes delays but no errors."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import threading

@@ -1,7 +1,5 @@
 """Three real nodes form a cluster, survive failures, and refuse foreign nodes."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from typing import Any

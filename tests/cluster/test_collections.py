@@ -1,7 +1,5 @@
 """Collections on nodes: replies that are too large, and a cluster that is upgraded from a release without them."""
 
-from __future__ import annotations
-
 import contextlib
 from random import Random
 from typing import Any

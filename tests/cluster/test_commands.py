@@ -1,7 +1,5 @@
 """The operator commands on real nodes."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

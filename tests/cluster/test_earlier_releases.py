@@ -1,7 +1,5 @@
 """Nodes of the last release are upgraded one by one, under sites of both releases. Older peers are refused."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Real members on real file systems that other files fill. Skipped where mounting is not allowed."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from collections.abc import Callable, Iterator

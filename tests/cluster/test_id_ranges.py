@@ -1,7 +1,5 @@
 """A leader hands out the automatic ids of a busy model from ranges, and they keep their order."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Clients of Kyoto Tycoon and Tokyo Tyrant at a cluster: any node serves them."""
 
-from __future__ import annotations
-
 import http.client
 import socket
 from collections.abc import Iterator

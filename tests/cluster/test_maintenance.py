@@ -1,7 +1,5 @@
 """Adding TLS, correcting a certificate and removing the leader, on real nodes."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Generated requests that are small but expensive, sent to three nodes with limited memory."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

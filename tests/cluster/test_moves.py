@@ -1,7 +1,5 @@
 """Copied, duplicated and moved data folders of real nodes. Every command that a message suggests is run verbatim."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import subprocess

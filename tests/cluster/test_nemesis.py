@@ -1,7 +1,5 @@
 """Short fault injection runs with fixed seeds and the main faults. ``python -m tests.cluster`` runs more."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import time

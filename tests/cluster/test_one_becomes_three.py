@@ -1,7 +1,5 @@
 """A standalone node grows into a cluster of three, with its data, while a site uses it."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Redis' clients of a cluster: any node serves them, also while the leader changes."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Mixed releases: a rolling upgrade under load, and clear errors for incompatible versions."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 from typing import Any

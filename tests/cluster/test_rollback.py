@@ -1,7 +1,5 @@
 """A node of an older release on the folder of a newer one, and the cluster of one voter that leads back."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Eight processes sell the same seats in ``kv.atomic()`` blocks, while sellers and the leader are killed."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import subprocess

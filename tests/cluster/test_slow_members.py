@@ -1,7 +1,5 @@
 """Real nodes, one of which stops applying: the probe, the check and the metric agree, and another member takes over."""
 
-from __future__ import annotations
-
 import os
 from urllib.error import HTTPError
 

@@ -1,7 +1,5 @@
 """A failover undoes a removal that only the former leader had logged."""
 
-from __future__ import annotations
-
 import contextlib
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Steps of a rolling upgrade under writes."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -3,8 +3,6 @@
 It prints ``ready``, works until its standard input ends, and prints the result as JSON. It imports only the package.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import threading

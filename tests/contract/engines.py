@@ -4,8 +4,6 @@ A place holds data: it creates engines and cache settings, and it can be emptied
 test session of a worker.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Runs one test against both faces of a cache: the sync methods, and their async twins on an event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterator

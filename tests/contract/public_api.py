@@ -1,7 +1,5 @@
 """The public names of the cache."""
 
-from __future__ import annotations
-
 from django_keyspace.backend.methods.django_redis import REPLACED
 
 

@@ -1,7 +1,5 @@
 """Helpers that build values and unpack records for the tests of operations."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Any

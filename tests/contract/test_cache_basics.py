@@ -1,7 +1,5 @@
 """Contract of Django's own cache methods, sync and async."""
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Callable
 from datetime import timedelta

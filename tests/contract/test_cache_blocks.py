@@ -1,7 +1,5 @@
 """Contract of batch() and atomic(), sync and async."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

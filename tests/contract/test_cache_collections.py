@@ -1,7 +1,5 @@
 """The cache's methods for hashes, sets, sorted sets and lists."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import date
 from typing import Any

@@ -1,7 +1,5 @@
 """Contract of the cache methods that set an expiry on a key name."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any
 

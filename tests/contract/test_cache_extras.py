@@ -1,7 +1,5 @@
 """Contract of the cache methods beyond Django's, sync and async."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 

@@ -1,7 +1,5 @@
 """Contract of the cache's keys: what every method refuses, warns about, and leaves alone."""
 
-from __future__ import annotations
-
 import enum
 import inspect
 import warnings

@@ -1,7 +1,5 @@
 """Contract of the methods that Keyspace's and Kyoto Tycoon's users know by other names than Django's."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Code written for django-redis runs: its names and arguments, and errors that name the replacement of the others."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Contract of the cache's methods that find keys."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Subclasses of the cache with methods of their own, as packages for several tenants have them: every method calls them."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tags: no method returns a value after one of its tags was invalidated."""
 
-from __future__ import annotations
-
 import pytest
 
 from django_keyspace.backend.tagging import computations, tag_store

@@ -1,7 +1,5 @@
 """Each kind of async call is cancelled at each of its awaits. It leaves no lock, stale value or broken index behind."""
 
-from __future__ import annotations
-
 import asyncio
 import types
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator
@@ -74,7 +72,7 @@ class Visitor:
         await until(lambda: len(asyncio.all_tasks()) == 1, what="a task is left")
 
     @types.coroutine
-    def _with_noted_awaits(self, view: Coroutine[Any, Any, Any]) -> Generator[Any, None, None]:
+    def _with_noted_awaits(self, view: Coroutine[Any, Any, Any]) -> Generator[Any]:
         error = None
         while True:
             try:

@@ -1,7 +1,5 @@
 """Contract of the operations on collections. ``tests/store/collections`` tries each command."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

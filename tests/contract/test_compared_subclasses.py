@@ -1,7 +1,5 @@
 """An instance of a subclass of a native type, such as a member of ``TextChoices``, matches its plain value."""
 
-from __future__ import annotations
-
 from decimal import Decimal
 from enum import Enum
 from typing import Any

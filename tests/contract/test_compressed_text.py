@@ -1,7 +1,5 @@
 """Compressed and uncompressed text compare as equal everywhere."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The conditions of an atomic block apply to the version of the key that they name."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Contract of cas, batch and atomic."""
 
-from __future__ import annotations
-
 import pytest
 
 from django_keyspace.exceptions import MissingKey, NumberOverflow

@@ -1,7 +1,5 @@
 """Contract of the read-modify-write operations: incr, incr_float, append."""
 
-from __future__ import annotations
-
 import pytest
 
 from django_keyspace.exceptions import MissingKey, NotANumber, NumberOverflow, ValueTooLarge, WrongType

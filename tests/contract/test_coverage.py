@@ -1,7 +1,5 @@
 """Every operation and every public cache method has a contract test, and every method an async twin."""
 
-from __future__ import annotations
-
 import importlib
 import inspect
 import pkgutil

@@ -1,7 +1,5 @@
 """A record that an alias without eviction changes is no longer evictable, whatever it was before."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Contract of expiries on key names, and of setting a deadline in operations that usually keep it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Contract of reads with a level, and of what a store says about its cluster."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

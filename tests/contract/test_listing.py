@@ -1,7 +1,5 @@
 """Contract of the operations on ranges and whole databases: list, count, prune, clear, cull."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.contract.records import (

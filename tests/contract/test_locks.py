@@ -1,7 +1,5 @@
 """Contract of locks, single flight and memoize for sequential callers, sync and async."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import inspect

@@ -1,7 +1,5 @@
 """Contract of the operations on single records and lists of keys: reading, storing, touching, deleting, moving."""
 
-from __future__ import annotations
-
 import pytest
 
 from django_keyspace.exceptions import InvalidArgument, InvalidKey, KeyTooLong, ValueTooLarge

@@ -1,7 +1,5 @@
 """Contract of ``scan``, the read behind model queries."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgpack

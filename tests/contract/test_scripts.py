@@ -1,7 +1,5 @@
 """Scripts over every engine: the operation, the cache's methods, and what is stored when something goes wrong."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Contract of the searching operations: slices of keys that match an expression or are like a word."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Contract of once and expire_sessions: a retried write is not applied twice."""
 
-from __future__ import annotations
-
 import secrets
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Contract of ``set_tagged``."""
 
-from __future__ import annotations
-
 import pytest
 
 from django_keyspace.store.records.tag_records import (

@@ -1,7 +1,5 @@
 """Contract of large deletions: they run in slices and return the same result as one operation."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Contract of the reads by which a query sees one state."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

@@ -1,7 +1,5 @@
 """An unreadable cache record counts as missing. A non-evictable one is never overwritten for that reason."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Contract of status, of what only the orderer of writes may do (sweep, evict), and of refusals."""
 
-from __future__ import annotations
-
 import pytest
 
 from django_keyspace.exceptions import UnknownOperation

@@ -1,7 +1,5 @@
 """Tests of the page, on a folder, a node and a cluster. ``test_dashboard.py`` runs them with the settings beside it."""
 
-from __future__ import annotations
-
 import html
 import os
 import re

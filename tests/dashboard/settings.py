@@ -1,7 +1,5 @@
 """A site with an admin that is themed, for the tests of this folder."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.settings import *  # noqa: F403

@@ -1,7 +1,5 @@
 """Runs the tests of the page with a site that has an admin."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

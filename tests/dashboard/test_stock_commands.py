@@ -1,7 +1,5 @@
 """Django's own commands do the same on a new project with and without this app."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

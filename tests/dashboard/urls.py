@@ -1,7 +1,5 @@
 """The admin, and for the browser a page that shows another one as narrow as a phone."""
 
-from __future__ import annotations
-
 from django.contrib import admin
 from django.contrib.auth import login
 from django.contrib.auth.models import User

@@ -1,7 +1,5 @@
 """``python -m tests.deploy``: reports what visitors notice while a node restarts."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

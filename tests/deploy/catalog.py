@@ -1,7 +1,5 @@
 """A site in one file that survives without its cache. Its pages show a price from SQLite, cached in several ways."""
 
-from __future__ import annotations
-
 import json
 import os
 

@@ -5,8 +5,6 @@ Packets to a former address vanish, and lookups of a missing pod's name hang.
 The NetworkPolicy is not enforced: ``test_network_policy.py`` checks its rules.
 """
 
-from __future__ import annotations
-
 import argparse
 import ast
 import contextlib

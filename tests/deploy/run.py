@@ -3,8 +3,6 @@
 gunicorn recycles its workers all the time, and is reloaded during every other restart.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

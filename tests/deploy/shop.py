@@ -1,7 +1,5 @@
 """A site in one file. Each page checks the login, saves the session, and counts under a lock and in a model."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The nodes that the package starts work in a shell that is set up for production."""
 
-from __future__ import annotations
-
 import socket
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Runs the collector's recipe of docs/operate/monitoring.md under gunicorn, in multiprocess mode, while a node hangs."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shutil

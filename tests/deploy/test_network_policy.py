@@ -1,7 +1,5 @@
 """The NetworkPolicy of docs/deploy/kubernetes.md admits the pods that the page names, and no others."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What visitors notice while a cluster has no majority."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

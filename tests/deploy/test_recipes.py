@@ -1,7 +1,5 @@
 """Runs the commands and the shutdown handler of docs/deploy/one-host.md."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

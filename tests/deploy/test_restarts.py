@@ -1,7 +1,5 @@
 """Which calls wait for a node that restarts, and what visitors notice."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import subprocess

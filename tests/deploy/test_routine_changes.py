@@ -1,7 +1,5 @@
 """Takes the README's view through the guides' routine changes, in a worker that is never restarted."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

@@ -1,7 +1,5 @@
 """Run Django's own cache tests: ``python -m tests.django_suite --engine embedded [labels] [-v]``."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import signal

@@ -5,8 +5,6 @@ writes fail), all on top of `LocMemCache`. Here are the same variants on top of 
 that answers every synchronous call through its asynchronous twin, so that Django's tests exercise both.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any
 

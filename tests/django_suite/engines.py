@@ -5,8 +5,6 @@ An engine is started once per run, hands out cache settings for named stores (Dj
 one line in ``ENGINES``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 import os

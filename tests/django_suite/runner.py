@@ -3,8 +3,6 @@
 This takes over the whole process (settings, warning filters, a test database), so it runs in one of its own.
 """
 
-from __future__ import annotations
-
 import importlib
 import sys
 import unittest

@@ -6,8 +6,6 @@ manifest of checksums. Every later call is offline and checks the manifest, so a
 Several processes may call at once: the first one fetches while the others wait for its lock.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json

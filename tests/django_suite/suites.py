@@ -5,8 +5,6 @@ engine under test. Classes that Django adds later and that no table here names m
 left out unnoticed.
 """
 
-from __future__ import annotations
-
 import importlib
 import inspect
 import unittest

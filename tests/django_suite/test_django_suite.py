@@ -3,8 +3,6 @@
 Nothing here is ever skipped: without Django's source distribution these tests fail and say how to get it.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

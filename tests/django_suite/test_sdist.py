@@ -1,7 +1,5 @@
 """Getting Django's tests: refused archives, edited tests, and several processes at once. None of it needs a network."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import json

@@ -1,7 +1,5 @@
 """The example site's settings on a fresh store, for one test at a time."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

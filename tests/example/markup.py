@@ -1,7 +1,5 @@
 """Reads the example site's HTML."""
 
-from __future__ import annotations
-
 from html.parser import HTMLParser
 
 VOID = {"meta", "link", "input", "rect", "br", "img", "path"}

@@ -1,7 +1,5 @@
 """A member of staff works with bookmarks in the example site's admin, in a real browser."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

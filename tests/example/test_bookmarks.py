@@ -1,7 +1,5 @@
 """Bookmarks: the form, the list with its filters, and what two tabs do to each other."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

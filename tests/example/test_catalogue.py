@@ -1,7 +1,5 @@
 """Which modules the site shows, and that finding them imports nothing."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

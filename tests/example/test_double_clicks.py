@@ -1,7 +1,5 @@
 """A double click on one of the example site's buttons counts once, in a real browser."""
 
-from __future__ import annotations
-
 import shutil
 import threading
 

@@ -1,7 +1,5 @@
 """Completion, "did you mean" and tips. ``demo --check`` also tries them on nodes, and with concurrent visitors."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """A bookmark stays with its visitor, whatever they do in the admin."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The pages, as a visitor gets them."""
 
-from __future__ import annotations
-
 import re
 from datetime import timedelta
 

@@ -1,7 +1,5 @@
 """The reader app can be copied into another site."""
 
-from __future__ import annotations
-
 import ast
 import re
 

@@ -1,7 +1,5 @@
 """Pages of modules that behave badly, and what may not get into a page."""
 
-from __future__ import annotations
-
 import sys
 import threading
 

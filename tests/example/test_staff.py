@@ -1,7 +1,5 @@
 """The example site's list of staff follows the database through ``tags.track()``."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

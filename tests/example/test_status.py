@@ -1,7 +1,5 @@
 """The status page: what it says of each kind of store, and who may switch nodes."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """The site's background task. Before Django 6, the site does without it."""
 
-from __future__ import annotations
-
 import re
 import signal
 

@@ -5,8 +5,6 @@ input that is found is saved in the folder for temporary files; put it into ``te
 replay it from then on.
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib.util
 import random

@@ -1,7 +1,5 @@
 """Fuzz targets for the protocols of other servers that a node speaks."""
 
-from __future__ import annotations
-
 from struct import pack
 from typing import Any
 

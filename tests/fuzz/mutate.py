@@ -1,7 +1,5 @@
 """Mutates inputs while keeping some of their structure, such as frame boundaries."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Valid inputs that seed the fuzzer. They are generated, so they stay current when the protocol changes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django_keyspace.exceptions import NoConnection

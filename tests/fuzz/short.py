@@ -1,7 +1,5 @@
 """A fuzzer without dependencies: mutates known inputs, at random or from a seed."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ The first two bytes of an input say how the rest, a stream, is used: the first i
 pieces in which it comes (0: in one piece).
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import tempfile

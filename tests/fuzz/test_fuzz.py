@@ -1,7 +1,5 @@
 """A short fuzz run: every saved input, and a few hundred mutations from a fixed seed."""
 
-from __future__ import annotations
-
 import importlib.util
 import random
 

@@ -35,8 +35,6 @@ A file is comments (``# ...``), commands (``> ...``) and behind each command, in
 Every command also tells which roles and terms it changed.
 """
 
-from __future__ import annotations
-
 import itertools
 import random
 import shlex

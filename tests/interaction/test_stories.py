@@ -3,8 +3,6 @@
 Read the difference before it is committed: each changed line is a changed behaviour.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Fixtures for the tests of Keyspace's API: a client on an empty place of each engine, and a node that can be tampered with."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import threading

@@ -4,8 +4,6 @@ Each row is run on every engine by ``test_expectations.py``. The numbers say wha
 2 ``add``, 3 listings, 4 expiry, 5 batches. Where the ancestor was broken, a row says what was meant.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any

@@ -3,8 +3,6 @@
 An expiry is either far away or has fired at once, so that no time has to go by.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

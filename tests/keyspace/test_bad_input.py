@@ -1,7 +1,5 @@
 """Bad input changes nothing. It gives None, API_ERROR and a clear message, or an exception if the client raises errors."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

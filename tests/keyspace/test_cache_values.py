@@ -1,7 +1,5 @@
 """Keyspace's API beside a cache, whose pickles and collections it cannot read."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

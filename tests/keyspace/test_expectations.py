@@ -1,7 +1,5 @@
 """Every row of the table of expectations, on every engine."""
 
-from __future__ import annotations
-
 import inspect
 import types
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Keyspace's expiry belongs to the key's name. Each row has some calls and the remaining time of each key afterwards."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from dataclasses import dataclass

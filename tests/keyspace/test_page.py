@@ -1,7 +1,5 @@
 """docs/reference/keyspace-api.md: its examples run on every engine, and its tables match the code."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from typing import Any

@@ -1,7 +1,5 @@
 """Hypothesis: random programs on a client and on the model, which must answer alike and leave the same behind."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

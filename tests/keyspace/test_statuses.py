@@ -1,7 +1,5 @@
 """The four statuses are correct in every state of an engine."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import socket

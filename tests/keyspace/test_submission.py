@@ -1,7 +1,5 @@
 """How batches are split into pieces, and the result of each command when a piece fails."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

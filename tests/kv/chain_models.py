@@ -1,7 +1,5 @@
 """The models on which the statements of ``chains.py`` run, and the form in which their results are compared."""
 
-from __future__ import annotations
-
 import dataclasses
 import datetime
 import json

@@ -6,8 +6,6 @@ The rules avoid what the manual lists as differing from PostgreSQL. Orders say w
 A ``score`` and a ``label`` are computed from ``stars`` and ``login``, and meet any value.
 """
 
-from __future__ import annotations
-
 import random
 import re
 

@@ -1,7 +1,5 @@
 """Defines one model again and again, as a site does that changes its class, and looks at what is stored."""
 
-from __future__ import annotations
-
 import io
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Fixtures for models: an alias on each engine, and sync and async queries."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from pathlib import Path

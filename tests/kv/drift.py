@@ -1,7 +1,5 @@
 """Whether the records, index entries and schema of a model in the store are exactly what they should be."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django_keyspace.store.records.record import payload_of, unpack_header

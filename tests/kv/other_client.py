@@ -1,7 +1,5 @@
 """Plays another client, which writes between any two calls of a model."""
 
-from __future__ import annotations
-
 import contextvars
 from collections.abc import Callable
 from typing import Any

@@ -4,8 +4,6 @@ The values avoid what docs/start/models.md lists as differing from SQLite: case 
 They also keep wildcards out of expressions after ``iexact``, which the ORM does not escape on SQLite.
 """
 
-from __future__ import annotations
-
 import random
 import re
 

@@ -1,7 +1,5 @@
 """Models that the tests of queries use."""
 
-from __future__ import annotations
-
 import datetime
 from decimal import Decimal
 from typing import Any

@@ -1,7 +1,5 @@
 """Makes small models take the paths of large ones, and plays a node that refuses each scan for its size."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The seeds of generated programs. ``KEYSPACE_ORM_SEEDS`` selects others."""
 
-from __future__ import annotations
-
 import os
 
 SEEDS = range(*map(int, os.environ.get("KEYSPACE_ORM_SEEDS", "6").split("-")))

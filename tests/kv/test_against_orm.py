@@ -1,7 +1,5 @@
 """Generated programs give the same results, errors and stored objects on a key-value model and on SQLite."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import datetime

@@ -1,7 +1,5 @@
 """What a key-value model borrows from the ORM gives the ORM's result, or an error that names the cause."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

@@ -3,8 +3,6 @@
 ``KEYSPACE_CHAIN_SEEDS=100-3000`` runs other seeds.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

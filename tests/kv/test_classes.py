@@ -1,7 +1,5 @@
 """Model classes: Meta, inheritance, invalid definitions and their errors, and the system checks."""
 
-from __future__ import annotations
-
 import itertools
 import re
 import subprocess

@@ -3,8 +3,6 @@
 ``transactions/test_against_orm.py`` compares all kinds of writes with SQLite.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import os

@@ -1,7 +1,5 @@
 """Custom fields: what they store, the values of the earliest releases, and the check for fields that need a database."""
 
-from __future__ import annotations
-
 import ast
 import datetime
 import enum

@@ -1,7 +1,5 @@
 """A form with an encrypted field conflicts with changes of its values, but not with a new stored form."""
 
-from __future__ import annotations
-
 import datetime
 import pickle
 import secrets

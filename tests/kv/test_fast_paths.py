@@ -1,7 +1,5 @@
 """The fast paths of models give what their general paths give, on values where the two could differ."""
 
-from __future__ import annotations
-
 import datetime
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

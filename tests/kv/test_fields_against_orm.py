@@ -1,7 +1,5 @@
 """Generated field subclasses store, find and load the same values on a key-value model and on SQLite."""
 
-from __future__ import annotations
-
 import datetime
 import itertools
 import random

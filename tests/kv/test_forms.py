@@ -1,7 +1,5 @@
 """Forms of models, and Django's generic views over them."""
 
-from __future__ import annotations
-
 import datetime
 from collections.abc import Iterator
 from typing import Any

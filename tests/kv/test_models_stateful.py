@@ -4,8 +4,6 @@ The bytes in the store are compared, too: exactly one record per object, exactly
 for, and nothing else under the model's prefix.
 """
 
-from __future__ import annotations
-
 import datetime
 from decimal import Decimal
 from typing import Any, ClassVar

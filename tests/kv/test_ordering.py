@@ -1,7 +1,5 @@
 """The order of bytes is the order of Python's values, and bytes can be read back."""
 
-from __future__ import annotations
-
 import datetime
 import enum
 import itertools

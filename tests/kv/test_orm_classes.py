@@ -1,7 +1,5 @@
 """Fields, managers and base classes that are written for the ORM act as they do there, or are refused."""
 
-from __future__ import annotations
-
 import datetime
 import uuid
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """Plain examples of rules that otherwise only generated programs compare with the ORM. SQLite confirms the answers."""
 
-from __future__ import annotations
-
 import datetime
 from collections.abc import Iterator
 from datetime import date, timedelta

@@ -1,7 +1,5 @@
 """Habits from the ORM that generated programs do not reach: overrides, templates, pickles, refusals, races, and cost."""
 
-from __future__ import annotations
-
 import base64
 import copy
 import io

@@ -1,7 +1,5 @@
 """A site's fields and constructors run as in the ORM. ``test_fields_against_orm.py`` compares generated fields with the ORM."""
 
-from __future__ import annotations
-
 import datetime
 import pickle
 import uuid

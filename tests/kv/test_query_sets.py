@@ -1,7 +1,5 @@
 """Query sets, sync and async, on every engine: laziness, chaining, slicing, pickling, reads and writes."""
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 import warnings

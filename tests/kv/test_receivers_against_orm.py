@@ -1,7 +1,5 @@
 """Generated receivers run as often, see the same arguments, and leave the same data with key-value models as with SQLite."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

@@ -1,7 +1,5 @@
 """During a deploy, workers of two releases load each other's pickles. So the names in them must not change."""
 
-from __future__ import annotations
-
 import io
 import pickle
 import pkgutil

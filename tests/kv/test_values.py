@@ -1,7 +1,5 @@
 """Values of fields: converted as a table would, validated by full_clean, and the same after they were stored."""
 
-from __future__ import annotations
-
 import datetime
 import uuid
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Fixtures: clients of both kinds on an empty place of each engine of the contract."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

@@ -5,8 +5,6 @@ An answer that is a class of errors means that the call raises it and changes no
 on the originals; "better" marks rows where they differ from the original on purpose, and docs/reference/kyoto-api.md says why.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any
 

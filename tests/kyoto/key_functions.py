@@ -1,7 +1,5 @@
 """What the tests name as ``KEY_FUNCTION``."""
 
-from __future__ import annotations
-
 
 def plain_key(key: str, prefix: str, version: int) -> str:
     """A KEY_FUNCTION that adds nothing."""

@@ -1,7 +1,5 @@
 """The documented signatures of kt's classes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django_keyspace.kyoto import KT_BINARY, EmbeddedServer, EmbeddedTokyoTyrantServer, KyotoTycoon, TokyoTyrant

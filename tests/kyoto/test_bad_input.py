@@ -1,7 +1,5 @@
 """Bad input raises a clear error and changes nothing. Rows about single calls are in expectations.py."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The clients: locations, secrets, errors, threads and unreachable nodes."""
 
-from __future__ import annotations
-
 import logging
 import pickle
 import socket

@@ -1,7 +1,5 @@
 """Calls that kt 0.9.6 takes beyond its documentation: the arguments by name, and what they do."""
 
-from __future__ import annotations
-
 import inspect
 import pickle
 import uuid

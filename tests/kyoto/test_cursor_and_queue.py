@@ -1,7 +1,5 @@
 """Cursors and queues."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from typing import Any

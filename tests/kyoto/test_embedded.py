@@ -1,7 +1,5 @@
 """Embedded servers: real node processes start and stop, and none is left behind."""
 
-from __future__ import annotations
-
 import logging
 import os
 import random

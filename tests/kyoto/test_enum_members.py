@@ -1,7 +1,5 @@
 """Subclasses of ``str`` as keys and values of the Kyoto clients."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Every row of the table of expectations, over every engine."""
 
-from __future__ import annotations
-
 import ast
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The bulk calls give what single calls give, on values where their fast paths could differ."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

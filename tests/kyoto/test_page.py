@@ -1,7 +1,5 @@
 """docs/reference/kyoto-api.md: its examples run on every engine, and its tables match the code."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Lua functions as kt's clients call them. The sandbox is tested in tests/scripting."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The documented names, arguments and defaults are those of kt's documentation."""
 
-from __future__ import annotations
-
 import inspect
 from typing import Any
 

@@ -3,8 +3,6 @@
 Deadlines of records and Keyspace's deadlines of names are both in them: a client of either API sees what the other has set.
 """
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import tempfile

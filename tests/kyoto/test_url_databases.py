@@ -1,7 +1,5 @@
 """The client classes take their nodes and their database in each form of ``LOCATION``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The three kinds of places that a command works on, empty for each test."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import json

@@ -1,7 +1,5 @@
 """A fake cluster that answers only administrative requests: node status and membership changes."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable
 from typing import Any

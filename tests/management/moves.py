@@ -1,7 +1,5 @@
 """Helpers for the tests that move data between stores."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Sample records for the tests of commands."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django_keyspace.backend.locks import TOKEN_COUNTER

@@ -1,7 +1,5 @@
 """What all commands share: Django's standard flags, and locations that mean what they mean in the settings."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """``keyspace_cluster``: which nodes, where, how they are shown, and that it starts and ends them."""
 
-from __future__ import annotations
-
 import io
 import json
 import signal

@@ -1,7 +1,5 @@
 """The commands treat a hash, set, sorted set or list as one key."""
 
-from __future__ import annotations
-
 import pickle
 from decimal import Decimal
 from pathlib import Path

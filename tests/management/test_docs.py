@@ -1,7 +1,5 @@
 """The pages on nodes, clusters and outages against the code: flags, columns, configurations, and what logs say."""
 
-from __future__ import annotations
-
 import argparse
 import ast
 import re

@@ -1,7 +1,5 @@
 """Follows the manual's recipe for erasing deleted data."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Commands for single records on each kind of location, and the escaping of values in their output."""
 
-from __future__ import annotations
-
 import csv
 import io
 import json

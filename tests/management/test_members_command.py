@@ -1,7 +1,5 @@
 """``keyspace_members``: what it asks of the leader, what it waits for, and what it says when that is refused."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

@@ -1,7 +1,5 @@
 """The alert rules and the dashboard load, and use only metrics that exist where the manual says."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import re

@@ -1,7 +1,5 @@
 """Commands that want an empty folder accept the root of a new volume, and leave its ``lost+found`` alone."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from pathlib import Path

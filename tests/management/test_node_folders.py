@@ -1,7 +1,5 @@
 """A node's data folder gets no second store."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterator

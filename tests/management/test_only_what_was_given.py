@@ -1,7 +1,5 @@
 """Commands change only what they were given, and fail if they have left out durable data."""
 
-from __future__ import annotations
-
 import io
 import os
 import stat

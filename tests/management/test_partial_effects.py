@@ -1,7 +1,5 @@
 """A command that fails half way says what it has done."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

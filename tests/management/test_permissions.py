@@ -1,7 +1,5 @@
 """Commands name a missing permission as the cause, instead of raising it or reporting a missing file."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

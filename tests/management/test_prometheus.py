@@ -1,7 +1,5 @@
 """Metrics for a site that has a page for Prometheus itself."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Any

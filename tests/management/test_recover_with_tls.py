@@ -1,7 +1,5 @@
 """``keyspace_recover`` notices running members that use TLS."""
 
-from __future__ import annotations
-
 import socketserver
 import threading
 from pathlib import Path

@@ -1,7 +1,5 @@
 """``keyspace_status``: which nodes it queries, its output, and its errors."""
 
-from __future__ import annotations
-
 import io
 import json
 import subprocess

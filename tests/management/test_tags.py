@@ -1,7 +1,5 @@
 """Commands show and invalidate tags, and no command that moves records brings an invalidated value back."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

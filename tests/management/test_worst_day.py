@@ -1,7 +1,5 @@
 """Takes a site with three aliases on three nodes through the manual's own commands for backups and disaster recovery."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

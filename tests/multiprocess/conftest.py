@@ -1,7 +1,5 @@
 """A folder for a store, and processes that use it."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

@@ -1,7 +1,5 @@
 """Processes for the tests: started with an interpreter of their own, talked to in lines, and never left behind."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Many processes write the same keys at once, and nothing is lost or done twice."""
 
-from __future__ import annotations
-
 import json
 from collections import defaultdict
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Busy processes while the map grows, the data file is deleted or replaced, the power fails, or containers share a folder."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Forks after the store was used: announced or not, quiet or busy, one or sixty."""
 
-from __future__ import annotations
-
 import http.client
 import importlib.util
 import socket

@@ -1,7 +1,5 @@
 """Writers are killed in mid-write, again and again: the store opens, and nothing that was acknowledged is missing."""
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 

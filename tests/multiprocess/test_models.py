@@ -1,7 +1,5 @@
 """Eight processes race for the objects of a model: no duplicate, no lost update, no orphaned index entry."""
 
-from __future__ import annotations
-
 import contextlib
 from collections import Counter
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The reader table: slots of dead processes are freed, and the package never opens LMDB's files itself."""
 
-from __future__ import annotations
-
 import pytest
 
 from django_keyspace.backend import KeyspaceCache

@@ -1,7 +1,5 @@
 """A store on a disk that is smaller than its ``max_bytes``, or that other programs fill: a cache evicts, deletes always work."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

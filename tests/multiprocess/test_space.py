@@ -1,7 +1,5 @@
 """The file stays small with idle readers. Full stores and full disks give clear errors and recover."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

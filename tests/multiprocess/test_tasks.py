@@ -1,7 +1,5 @@
 """Tasks, threads and the bridges between them, on one embedded store."""
 
-from __future__ import annotations
-
 import pytest
 
 

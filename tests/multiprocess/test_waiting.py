@@ -1,7 +1,5 @@
 """A writer that is stopped in mid-write blocks other processes only until their timeout."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

@@ -1,7 +1,5 @@
 """`python -m tests.mutate [--seeds N] [--runtime] [name ...]`: try mutations and print which test and which seed notices."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -1,7 +1,5 @@
 """What a rule is replaced with when it is switched off. Each function gets the original and returns the replacement."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

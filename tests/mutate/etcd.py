@@ -1,7 +1,5 @@
 """Mutations of `node/etcd/`, each with the check that must notice it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import Any

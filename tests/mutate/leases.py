@@ -1,7 +1,5 @@
 """Mutations of the rules in ``docs/internals/read-leases.md``, each with the check that must notice it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django_keyspace.operations.leases import WAIT_MS

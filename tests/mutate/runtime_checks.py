@@ -3,8 +3,6 @@
 A crash does not count. A mutation that no longer fits the code crashes, and so fails any test, however little that test proves.
 """
 
-from __future__ import annotations
-
 import io
 import multiprocessing
 import re

@@ -1,7 +1,5 @@
 """Mutations that show only when a fault interrupts a procedure at a certain step. ``tests/stepwise/`` must notice them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any

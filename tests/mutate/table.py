@@ -3,8 +3,6 @@
 A mutation replaces one name of one module or class. What it is replaced with gets the original first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any

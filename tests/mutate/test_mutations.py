@@ -1,7 +1,5 @@
 """Every mutation is detected by its named test, and some also by random schedules."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.node.raft.schedules import Schedule

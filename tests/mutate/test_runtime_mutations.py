@@ -1,7 +1,5 @@
 """Every mutation of the runtime is noticed by its check, and not merely because it crashes."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Applies a mutation, and asks a test or a random schedule whether it notices."""
 
-from __future__ import annotations
-
 import importlib
 import importlib.util
 import re

@@ -1,7 +1,5 @@
 """Fixtures for the tests with a real node process."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from collections.abc import Callable, Iterator

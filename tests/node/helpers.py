@@ -1,7 +1,5 @@
 """Writes and reads records through an engine."""
 
-from __future__ import annotations
-
 from django_keyspace.client.remote import RemoteEngine
 
 

@@ -1,7 +1,5 @@
 """Two secrets, and the handshake in which nodes prove that they share one."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django_keyspace.exceptions import AuthenticationFailed

@@ -5,8 +5,6 @@ and snapshots lie on simulated disks, stores in a folder of the test. :meth:`Clu
 holds. The simulator (``tests/sim/``) adds chance, faults and checkers to the same parts.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Sequence
 from pathlib import Path

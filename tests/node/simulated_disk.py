@@ -4,8 +4,6 @@ As a program, this runs the node's command with its syncs replaced. A sync copie
 folder, which stands for the disk. A power cut leaves only those copies. Tests control the disk through files in that folder.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -1,7 +1,5 @@
 """A node that is started on a store's folder serves that store: the way from a site's folder, or from a backup, to a node."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A node's process reuses the memory of large buffers."""
 
-from __future__ import annotations
-
 import os
 import platform
 import subprocess

@@ -1,7 +1,5 @@
 """``--check`` says whether a node would take its configuration, and starts nothing."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A conversion makes a single node a member, or leaves it as it was."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

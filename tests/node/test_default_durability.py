@@ -3,8 +3,6 @@
 Most tests run in a folder and on a single node. A record is checked by its key in the store that a power cut would leave.
 """
 
-from __future__ import annotations
-
 import asyncio
 import http.client
 import itertools

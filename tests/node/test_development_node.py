@@ -1,7 +1,5 @@
 """``manage.py keyspace_node`` without a name and a folder."""
 
-from __future__ import annotations
-
 import shlex
 import subprocess
 import sys

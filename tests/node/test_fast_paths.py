@@ -1,7 +1,5 @@
 """The fast paths between a client and a node give what their general paths give, where the two could differ."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """A real node process: what it survives, refuses and bounds."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """A node warns if its next start could not write its data folder, or would not find its scripts."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import tempfile

@@ -1,7 +1,5 @@
 """A single node with default flags keeps the writes of durable aliases through a power cut, and lets no other alias wait."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

@@ -1,7 +1,5 @@
 """An expensive use of every operation and command of the tables, over large values and collections."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from random import Random
 from typing import Any

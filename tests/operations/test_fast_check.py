@@ -1,7 +1,5 @@
 """The fast check of incoming calls accepts nothing that ``check_call`` would refuse."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

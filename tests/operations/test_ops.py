@@ -1,7 +1,5 @@
 """The typed steps say the same as the table of operations."""
 
-from __future__ import annotations
-
 import inspect
 
 import pytest

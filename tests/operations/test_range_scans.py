@@ -1,7 +1,5 @@
 """Walks over key ranges: what they ask for after each answer, until the range ends."""
 
-from __future__ import annotations
-
 from django_keyspace.operations import AFTER, PAGE_ROWS_MAX
 from django_keyspace.operations.range_scans import RangeCount, RangeScan
 

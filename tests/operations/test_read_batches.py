@@ -1,7 +1,5 @@
 """A batch of reads needs no write, and sees one state however long it takes."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

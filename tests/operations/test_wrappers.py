@@ -1,7 +1,5 @@
 """The functions that build and take apart ``once``, ``at`` and ``set`` agree with the table of operations."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django_keyspace.operations import (

@@ -1,7 +1,5 @@
 """Runs a program as a developer does in a terminal: it prints lines, and ends with Ctrl-C."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """A process that uses a cache in a folder. It evaluates each line of its input, and prints the result or the error."""
 
-from __future__ import annotations
-
 import json
 import sys
 import time

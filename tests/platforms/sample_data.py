@@ -1,7 +1,5 @@
 """Writes a sample of each kind of record, or verifies it: ``python -m tests.platforms.sample_data write|verify LOCATION``."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from datetime import date

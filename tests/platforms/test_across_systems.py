@@ -1,7 +1,5 @@
 """Windows and Linux together. ``.ci/wine`` runs these tests on Linux, and names a Windows Python for them."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator

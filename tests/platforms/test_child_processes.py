@@ -1,7 +1,5 @@
 """A process knows whether it is a child, also if it has imported the package only afterwards."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

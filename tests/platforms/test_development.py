@@ -1,7 +1,5 @@
 """What a developer does with a new site, on every system."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """The platform layer is the only code that depends on the system, and it behaves alike on all of them."""
 
-from __future__ import annotations
-
 import ast
 import os
 import re

@@ -1,7 +1,5 @@
 """The platform layer of macOS. Tests that need no Mac run on Linux, too; ``.ci/macos`` runs the others under an imitation."""
 
-from __future__ import annotations
-
 import errno
 import os
 import subprocess

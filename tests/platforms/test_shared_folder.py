@@ -1,7 +1,5 @@
 """Several processes share a cache in a folder, on every system."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """What Windows lacks is refused with a remedy, and nothing is changed."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """LMDB's writer lock where it is a semaphore: a dead holder blocks no other process, and a living one keeps it."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

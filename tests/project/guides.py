@@ -1,7 +1,5 @@
 """The examples of the guides that need a whole site, and that site's files."""
 
-from __future__ import annotations
-
 from tests.support.doc_pages import blocks, read
 
 MODELS = """

@@ -1,7 +1,5 @@
 """Follows docs/start/guide.md as its reader would: writes its files, and runs its commands and its services."""
 
-from __future__ import annotations
-
 import os
 import re
 import secrets

@@ -1,7 +1,5 @@
 """Builds a project as a new user would: with ``startproject`` and the code of the README."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

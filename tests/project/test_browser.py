@@ -1,7 +1,5 @@
 """With the guide's recipes, a visitor who follows a link sees the changed price."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

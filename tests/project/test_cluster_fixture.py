@@ -1,7 +1,5 @@
 """The ``keyspace_cluster`` fixture runs a site's tests on three nodes."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The examples that need a project do what their pages say."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import django

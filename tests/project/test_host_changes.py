@@ -1,7 +1,5 @@
 """docs/reference/host-process.md lists what the package changes in a process."""
 
-from __future__ import annotations
-
 import importlib.util
 import json
 import subprocess

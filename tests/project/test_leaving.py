@@ -1,7 +1,5 @@
 """The recipes for leaving in docs/howto/leave.md move a site's data, which it then reads without this package."""
 
-from __future__ import annotations
-
 import shutil
 
 import pytest

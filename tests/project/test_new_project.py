@@ -1,7 +1,5 @@
 """The package harms nothing in an ordinary project, with and without a model."""
 
-from __future__ import annotations
-
 import multiprocessing
 import re
 import shlex

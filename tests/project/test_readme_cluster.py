@@ -1,7 +1,5 @@
 """In a new project, the README's commands start a cluster, and print what it shows."""
 
-from __future__ import annotations
-
 import re
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Test isolation on sites that do something unusual, and the pytest plugin in projects that do not use the package."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from pathlib import Path

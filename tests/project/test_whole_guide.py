@@ -1,7 +1,5 @@
 """The shop of docs/start/guide.md does what the page says, from its first page to three nodes."""
 
-from __future__ import annotations
-
 import re
 import socket
 import sqlite3

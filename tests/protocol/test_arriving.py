@@ -1,7 +1,5 @@
 """Large frames are decoded as they arrive: the message is the same, and each step handles only the new piece."""
 
-from __future__ import annotations
-
 import os
 import tracemalloc
 from typing import Any

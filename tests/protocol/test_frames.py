@@ -1,7 +1,5 @@
 """Frames and messages: whole, in pieces, too large, and garbage."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import tracemalloc

@@ -1,7 +1,5 @@
 """Calls and links while a name server hangs. A lookup ends only when the test lets it."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

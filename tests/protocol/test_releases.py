@@ -1,7 +1,5 @@
 """Each kind of hello is refused if its sender's release is too old, and carries what the last release needs."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A store and a runner of scripts for it, and a short way to call a function."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Builds the call of a script."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django_keyspace.scripting import script_call

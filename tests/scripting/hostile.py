@@ -3,8 +3,6 @@
 The scripts of one table fail in the same way. In the table of harmless ones, the attack has no effect and the function returns.
 """
 
-from __future__ import annotations
-
 ENDLESS = {
     "loop": "while true do end",
     "repeat": "repeat until false",

@@ -1,7 +1,5 @@
 """Each method of ``db`` and its effect on the store."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

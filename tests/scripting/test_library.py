@@ -1,7 +1,5 @@
 """The functions that come with the package, by one table of calls and results. Source: kt's documentation of its scripts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 from zlib import crc32

@@ -1,7 +1,5 @@
 """Scripts on a node: preloaded ones, those sent with a call, and concurrent calls of other clients."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import AsyncIterator, Iterator

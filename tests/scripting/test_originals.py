@@ -1,7 +1,5 @@
 """Lua files in the manner of Kyoto Tycoon and Tokyo Tyrant. Source: the documentation of their scripting extensions."""
 
-from __future__ import annotations
-
 import logging
 import zlib
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Running a script: conflicts, retries, exclusive runs, and that no write is applied twice."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

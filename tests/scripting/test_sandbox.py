@@ -1,7 +1,5 @@
 """Each layer of the sandbox by itself, since one would hide the loss of another. These scripts are bounded and harmless."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable

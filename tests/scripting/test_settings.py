@@ -1,7 +1,5 @@
 """``settings.KEYSPACE["SCRIPTS"]``."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Hostile scripts cannot harm the process, the data or other callers, and each error says why the script was stopped."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

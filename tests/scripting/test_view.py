@@ -1,7 +1,5 @@
 """A script's view of the store gives the same results as a real write transaction."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """The worker's code, run in this process: its replies, and the limits that it sets before running a script."""
 
-from __future__ import annotations
-
 import os
 import types
 import zlib

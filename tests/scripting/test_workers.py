@@ -1,7 +1,5 @@
 """The processes that run Lua: kept, replaced, never inherited, never left behind."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """`python -m tests.sim`: one seed step by step, many seeds with their totals, or a search with fresh ones."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -1,7 +1,5 @@
 """Brute force over all orders of a small history, as a reference for the search."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from tests.sim import calls, model

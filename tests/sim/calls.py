@@ -1,7 +1,5 @@
 """Stateless facts about a call: the keys that it may touch, and what its arguments and result imply."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 

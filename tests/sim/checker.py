@@ -13,8 +13,6 @@ what answers say of the log's index has to fit, and some promises are checked on
 Where a store's deadlines and evictions make records vanish, reads may be either; see `model.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any

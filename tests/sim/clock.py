@@ -1,7 +1,5 @@
 """A clock that drifts and jumps, over the simulator's own time."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from random import Random

@@ -1,7 +1,5 @@
 """A whole cluster from one seed: nodes, network, clients, operator and fault injector; then healing and the final checks."""
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 from collections import Counter

@@ -1,7 +1,5 @@
 """Fails a test with the findings of a simulation."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.sim.run import Outcome

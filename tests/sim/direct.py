@@ -4,8 +4,6 @@ Each check is a function from a history's events to complaints ``(kind, text, ev
 only what is certainly wrong, whatever the order was.
 """
 
-from __future__ import annotations
-
 import bisect
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final

@@ -17,8 +17,6 @@ is what exactly-once promises. Times are whole microseconds of one clock that ne
 (:func:`now_us`), so each client process writes a file of its own and :meth:`History.merge` puts them together.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterable, Mapping

@@ -4,8 +4,6 @@
 of the surrounding calls, which use other keys or do not overlap it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

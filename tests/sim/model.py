@@ -12,8 +12,6 @@ Nor are the records of tags. So ``set_tagged`` must have no start, and the diges
 Nothing of ``store/writes/apply.py`` or ``store/reads/queries.py`` is used: a mistake there must not hide here.
 """
 
-from __future__ import annotations
-
 import re
 import struct
 from collections.abc import Callable, Iterable, Sequence

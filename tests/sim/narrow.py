@@ -3,8 +3,6 @@
 Any order that it finds is valid, so it may skip candidates freely. If it finds none, the result is inconclusive.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final
 

@@ -5,8 +5,6 @@ frame was not made of plain values. A frame finds its receiver by its id when it
 place on the host, the handshake would have refused it, and it is lost.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any

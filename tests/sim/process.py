@@ -1,7 +1,5 @@
 """Simulated replacements for the runtime's event loop, threads and disk thread."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from queue import SimpleQueue
 from typing import Any

@@ -1,7 +1,5 @@
 """Runs of many seeds: outcomes that travel between processes, totals, and the kinds of faults that must have happened."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import multiprocessing

@@ -17,8 +17,6 @@ the best are kept. That is what keeps histories small in which hundreds of outco
 Checked against all orders of small histories in `test_checker.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from operator import itemgetter

@@ -1,7 +1,5 @@
 """Small random histories, valid and invalid, on related keys."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from random import Random

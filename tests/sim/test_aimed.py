@@ -1,7 +1,5 @@
 """Faults that are aimed at rare moments do meet them, and a long run insists on that."""
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from collections.abc import Callable

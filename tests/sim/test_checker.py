@@ -1,7 +1,5 @@
 """Tests of the history checker: against brute force, with faulty stores, and with mutations."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path

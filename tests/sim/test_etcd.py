@@ -1,7 +1,5 @@
 """Fixed seeds of simulated nodes whose log is in etcd, each kind of fault among them."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.sim.complaints import complain

@@ -1,7 +1,5 @@
 """The checker's model of operations: compared with a store call by call, and its nondeterministic cases."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from random import Random
 from typing import Any

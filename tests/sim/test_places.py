@@ -1,7 +1,5 @@
 """Copies, twins and moves of data folders in the simulated cluster."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """Fixed seeds of the simulated cluster, each kind of fault among them; the same seed, the same trace; the simulator's parts."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -4,8 +4,6 @@ Each call takes effect at one moment between its beginning and its answer; a wri
 log. Replicas are the states of the past. Calls are made by clients that wait for one answer after the other.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable, Sequence
 from dataclasses import replace

@@ -6,8 +6,6 @@ numbers (only ever appended to), ``t`` values with timeouts, ``e`` what may be e
 written once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from random import Random

@@ -4,8 +4,6 @@ Nothing else decides what happens. Sources of randomness are made from the seed 
 does not change all others; there is no other clock, no thread, and nothing depends on the order of a hash.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from heapq import heappop, heappush

@@ -1,7 +1,5 @@
 """``python -m tests.soak --minutes 60``: the long form."""
 
-from __future__ import annotations
-
 import argparse
 import secrets
 import sys

@@ -3,8 +3,6 @@
 Run as ``python -m tests.soak.child FOLDER``. Requests and answers are pickles on its standard input and output.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import os
 import pickle

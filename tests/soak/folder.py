@@ -4,8 +4,6 @@ The models are those of a node's soak (``workers.py``): each worker knows what i
 process of its own, whose end leaves at most one of them in doubt.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

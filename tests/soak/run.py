@@ -1,7 +1,5 @@
 """One soak run: a node, its workers, and a killer that strikes at random times."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import random

@@ -1,7 +1,5 @@
 """Runs of the bank, and tests that its rules notice faults."""
 
-from __future__ import annotations
-
 import sys
 from collections import defaultdict
 from pathlib import Path

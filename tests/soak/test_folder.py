@@ -1,7 +1,5 @@
 """A short soak of a folder, and a test that it detects lost writes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

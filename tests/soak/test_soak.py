@@ -1,7 +1,5 @@
 """A short soak run, and tests that it detects faults."""
 
-from __future__ import annotations
-
 import threading
 from pathlib import Path
 

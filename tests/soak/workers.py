@@ -1,7 +1,5 @@
 """The workers of a soak, and what each knows about its keys."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import threading

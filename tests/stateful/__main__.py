@@ -1,7 +1,5 @@
 """The long mode: ``python -m tests.stateful --minutes 30``."""
 
-from __future__ import annotations
-
 import argparse
 import logging
 import os

@@ -1,7 +1,5 @@
 """The reference model: what each cache method returns, on a dict."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase

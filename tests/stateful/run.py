@@ -1,7 +1,5 @@
 """One seeded run. A read must return the model's value, or a miss after an eviction or a failed write."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import inspect

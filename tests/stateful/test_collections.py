@@ -1,7 +1,5 @@
 """Draws calls on collections, mixed with plain calls on the same keys, and compares them with Python's own containers."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import inspect

@@ -1,7 +1,5 @@
 """Short runs on fixed seeds, and a check that no public method is left out."""
 
-from __future__ import annotations
-
 from operator import itemgetter
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Interrupts the procedures of a cluster at every step, or shows the events of one interruption."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -1,7 +1,5 @@
 """A client that sends requests to the leader. The arrivals of a request and of its answer are steps."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

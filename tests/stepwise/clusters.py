@@ -1,7 +1,5 @@
 """Clusters of three hosts, with the faults that can hit them and the state to which they must return."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

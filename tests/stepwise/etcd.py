@@ -1,7 +1,5 @@
 """Hosts whose log is in the fake etcd. Requests, answers and the events of watches are their steps."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Hosts that run the package's own members, with simulated disks, clocks and threads."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace

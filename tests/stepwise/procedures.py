@@ -1,7 +1,5 @@
 """The procedures of a cluster that are interrupted."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from typing import Any
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """A cluster recovers by itself, wherever a fault interrupts one of its procedures."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

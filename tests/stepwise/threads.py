@@ -1,7 +1,5 @@
 """Threads for scripts that run in lockstep with the virtual event loop: while one runs, all else waits."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future

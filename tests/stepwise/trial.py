@@ -1,7 +1,5 @@
 """Runs a procedure with one interruption, and checks that the cluster recovers by itself."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import tempfile

@@ -1,7 +1,5 @@
 """Clocks that a test controls."""
 
-from __future__ import annotations
-
 import pytest
 
 from django_keyspace.store import clock

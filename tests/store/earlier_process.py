@@ -1,7 +1,5 @@
 """A process of an earlier release that has a test's folder open, and evaluates expressions on it."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

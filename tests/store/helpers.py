@@ -1,7 +1,5 @@
 """Helpers for the tests of the store."""
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager
 from typing import Any
 from unittest import mock

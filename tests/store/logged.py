@@ -1,7 +1,5 @@
 """A store that is written by a log."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path

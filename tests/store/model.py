@@ -1,7 +1,5 @@
 """A store as a dict, slow and plain, for comparison: what each operation does, written down a second time."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

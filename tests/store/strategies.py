@@ -1,7 +1,5 @@
 """Hypothesis strategies for operations."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """The log clock of a folder: steady, whatever happens to the wall clock, and to the machine."""
 
-from __future__ import annotations
-
 import json
 import time
 from pathlib import Path

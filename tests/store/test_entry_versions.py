@@ -1,7 +1,5 @@
 """A logged write gives the same results and messages on members of every release."""
 
-from __future__ import annotations
-
 import pytest
 
 from django_keyspace.operations.collections import LIMITS_SINCE

@@ -1,7 +1,5 @@
 """An operation does the same in every database, and treats a record as missing from the millisecond of its deadline."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Errors name the limit or the library that caused them."""
 
-from __future__ import annotations
-
 import lmdb
 import pytest
 

@@ -1,7 +1,5 @@
 """The databases of models: separate from the numbered ones, and unaffected by clearing or eviction there."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

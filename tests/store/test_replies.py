@@ -1,7 +1,5 @@
 """A member drops replies that are too large, and reaches the same state as a release without the limit."""
 
-from __future__ import annotations
-
 import tracemalloc
 from typing import Any
 

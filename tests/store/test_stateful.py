@@ -1,7 +1,5 @@
 """The store against the model, by random programs with a clock that the test owns; its invariants after each step."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import struct

@@ -1,7 +1,5 @@
 """The small parts of the store: clock, options, gate."""
 
-from __future__ import annotations
-
 import threading
 from pathlib import Path
 from typing import Any

@@ -3,8 +3,6 @@
 They differ from the defaults, because code that forgets a database, a prefix or a version is right on the defaults.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 DATABASE = 5

@@ -3,8 +3,6 @@
 It imports only the standard library, so that a node can load a copy of it as ``sitecustomize``.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

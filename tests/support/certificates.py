@@ -1,7 +1,5 @@
 """Certificates for the tests with TLS, made when they are needed."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 

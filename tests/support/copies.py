@@ -1,7 +1,5 @@
 """Tells whether a cache answers a read from its memory."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Reads the pages of the documentation, and runs their examples."""
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import doctest

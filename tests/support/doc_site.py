@@ -1,7 +1,5 @@
 """The cache and the app that the examples of the documentation expect."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from pathlib import Path

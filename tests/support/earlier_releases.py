@@ -1,7 +1,5 @@
 """The source of earlier releases, from the repository's history."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

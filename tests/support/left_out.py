@@ -1,7 +1,5 @@
 """Adds skipped tests to the list of checks that ``.ci/run`` has left out."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterable

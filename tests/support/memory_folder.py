@@ -1,7 +1,5 @@
 """Keeps the files of a test run in memory. Most tests create a store, whose flushes to a disk take longer than the test."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import tempfile

@@ -1,7 +1,5 @@
 """Describes how a call ends, so that a test can compare a fast path with the general one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A PostgreSQL server of a test's own."""
 
-from __future__ import annotations
-
 import shutil
 import signal
 import socket

@@ -1,7 +1,5 @@
 """One valid call of each cache method, for the tests that try them all."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 RAISES = "raises the outage"

@@ -1,7 +1,5 @@
 """Works around a fault of Wine 8 that would make an async test hang."""
 
-from __future__ import annotations
-
 import asyncio
 
 _WAIT_S_MAX = 1.0

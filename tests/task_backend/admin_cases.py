@@ -1,7 +1,5 @@
 """The URLs and the tests of the site in ``admin_site.py``, for Django's own runner."""
 
-from __future__ import annotations
-
 from django.contrib import admin
 from django.contrib.auth.models import Permission, User
 from django.test import TestCase

@@ -1,7 +1,5 @@
 """The settings of a site with the admin and a subclass of the backend. Its tests are in ``admin_cases.py``."""
 
-from __future__ import annotations
-
 import os
 
 SECRET_KEY = "only for the tests of the admin"

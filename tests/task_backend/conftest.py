@@ -1,7 +1,5 @@
 """A site with the task backend. All but ``test_other_sites.py`` is skipped before Django 6."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The tasks of the tests."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import signal

@@ -1,7 +1,5 @@
 """Workers that a test moves one step at a time."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django_keyspace.task_backend.backend import keyspace_backend

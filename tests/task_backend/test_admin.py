@@ -1,7 +1,5 @@
 """The admin's pages, in a site that runs its own tests."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Bad settings and arguments get a clear error, and store nothing."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Leases, rescues, races and lost replies, one step at a time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any

@@ -1,7 +1,5 @@
 """A full store refuses new tasks, and is drained all the same."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What Django documents about tasks, and how they join transactions."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars

@@ -1,7 +1,5 @@
 """Sites without the backend see nothing of it, and Django 5.2 gets a clear error."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from importlib.util import find_spec

@@ -1,7 +1,5 @@
 """Retries, and tasks that a worker does not know."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from datetime import timedelta

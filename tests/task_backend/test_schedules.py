@@ -1,7 +1,5 @@
 """Cron schedules."""
 
-from __future__ import annotations
-
 import contextvars
 from collections.abc import Callable
 from datetime import datetime

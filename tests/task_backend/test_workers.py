@@ -1,7 +1,5 @@
 """Real workers, which are stopped, killed and cut off from their stores."""
 
-from __future__ import annotations
-
 import signal
 from typing import Any
 

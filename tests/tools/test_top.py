@@ -1,7 +1,5 @@
 """The commands that show a store's contents, clients and slow calls, on each kind of location."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import threading

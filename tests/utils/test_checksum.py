@@ -1,7 +1,5 @@
 """Checksums are those of zlib, whichever library computes them: records and journals outlive an installation."""
 
-from __future__ import annotations
-
 import zlib
 
 import pytest

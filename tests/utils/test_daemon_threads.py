@@ -1,7 +1,5 @@
 """The package's threads leave signals to the host."""
 
-from __future__ import annotations
-
 import signal
 import threading
 

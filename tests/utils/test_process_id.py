@@ -1,7 +1,5 @@
 """The process id that is known without a system call."""
 
-from __future__ import annotations
-
 import mmap
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Messages of one kind are logged once per interval."""
 
-from __future__ import annotations
-
 import logging
 
 import pytest

@@ -1,7 +1,5 @@
 """The digest of the field values of the model instances among a memoized function's arguments."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Iterator
 from decimal import Decimal
 from hashlib import blake2b

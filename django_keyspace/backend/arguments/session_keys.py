@@ -1,7 +1,5 @@
 """Recognizes the cache keys of sessions."""
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Reads the entries of ``CACHES`` as their backends do, and adapts them to system checks and monitoring tools."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping
 from types import FrameType

@@ -1,7 +1,5 @@
 """Translates ``OPTIONS`` that were written for django-redis or produced by django-environ."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping
 from typing import Any, Final

@@ -4,8 +4,6 @@ A cache sends its scripts along with each call, so they behave the same on a fol
 needs no setup. A node may have scripts of its own as well, for clients that have none.
 """
 
-from __future__ import annotations
-
 import os
 from functools import lru_cache
 from typing import Any

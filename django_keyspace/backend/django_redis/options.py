@@ -1,7 +1,5 @@
 """Turns the settings of a django-redis alias into native ``OPTIONS``."""
 
-from __future__ import annotations
-
 import difflib
 import functools
 import logging

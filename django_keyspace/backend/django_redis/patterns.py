@@ -1,7 +1,5 @@
 """Matches Redis' patterns against stored keys, of which the long ones have lost their ends to a digest."""
 
-from __future__ import annotations
-
 import re
 from functools import cached_property
 from typing import Final

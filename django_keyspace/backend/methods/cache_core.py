@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from django_keyspace.backend.writes.planner import Planner
     from django_keyspace.operations import Call, Value
     from django_keyspace.operations.status_codes import Status
-    from django_keyspace.operations.steps import R, Steps
+    from django_keyspace.operations.steps import Steps
 
 
 class CacheCore(Protocol):
@@ -55,10 +55,10 @@ class CacheCore(Protocol):
     def _planner(self) -> Planner:
         """Return what expands writes for tags, ``MAX_ENTRIES`` and unreadable records."""
 
-    def _run(self, steps: Steps[R]) -> R:
+    def _run[R](self, steps: Steps[R]) -> R:
         """Run steps, each of whose operations goes to :meth:`_execute`."""
 
-    async def _arun(self, steps: Steps[R]) -> R:
+    async def _arun[R](self, steps: Steps[R]) -> R:
         """Async version of :meth:`_run`."""
 
     def _execute(self, call: Call) -> Any:

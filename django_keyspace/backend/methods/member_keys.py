@@ -4,8 +4,6 @@ The text of a member of ``class Key(str, Enum)`` is ``Key.PRICES``, and its valu
 from the text, as Django does. Up to 0.14, bulk calls made it from the value.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable
 from typing import Final

@@ -7,20 +7,16 @@ created and gives it paths that call its overrides. The plain class keeps the fa
 Monitoring tools wrap the sync methods of a cache object instead: see :func:`show_async_calls`.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 from collections.abc import Callable
 from types import MethodType
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from asgiref.sync import sync_to_async
 from django.core.cache.backends.base import BaseCache
 
 from django_keyspace.backend.direct_writes import allowing_direct_writes
-
-Cache = TypeVar("Cache", bound=type)
 
 _KEY_MAKERS: Final = ("make_key", "validate_key", "make_and_validate_key")
 _INVERSE_METHODS: Final = {"decr": "incr", "decr_version": "incr_version"}
@@ -89,7 +85,7 @@ def _accepts(function: Any, *arguments: str) -> bool:
     return True
 
 
-def show_async_calls(cls: Cache) -> Cache:
+def show_async_calls[Cache: type](cls: Cache) -> Cache:
     """Let a class's async methods call the sync ones on objects where a tool has wrapped these.
 
     django-debug-toolbar and Sentry wrap only sync methods, since ``BaseCache`` runs each async call as a sync call in a thread.

@@ -1,7 +1,5 @@
 """Deletes keys after an outage, but spares the non-evictable records that were written since the failure."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Tells which keys and ranges a failed call leaves outdated."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 
@@ -10,7 +8,7 @@ from django_keyspace.operations import BY_KEY, DELETIONS, OPERATIONS, Call, name
 _OVERWRITES: Final = frozenset(name for name, row in OPERATIONS.items() if row.outdates)
 _DELETIONS_BY_KEY: Final = DELETIONS & BY_KEY
 
-Target = bytes | Call
+type Target = bytes | Call
 """A key, or the call that deletes a range."""
 
 

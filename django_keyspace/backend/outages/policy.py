@@ -1,7 +1,5 @@
 """Decides what a failed call means for its caller: an error or a miss, and what has to be repaired later."""
 
-from __future__ import annotations
-
 import logging
 from collections import defaultdict
 from collections.abc import Callable

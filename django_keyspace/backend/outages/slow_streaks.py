@@ -1,7 +1,5 @@
 """Notices a store that is half alive: it passes the probes, but one real call after another is slow or times out."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading

@@ -3,8 +3,6 @@
 A request is one mutable object, which the tasks and threads that inherit its context share. So they all notice its end.
 """
 
-from __future__ import annotations
-
 import functools
 from contextvars import ContextVar
 from typing import Final

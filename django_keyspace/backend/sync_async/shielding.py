@@ -1,12 +1,10 @@
 """Lets async work finish although its caller is cancelled, as a view is when its visitor leaves."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import logging
 from collections.abc import Callable, Coroutine
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from asgiref.sync import sync_to_async
 
@@ -14,7 +12,6 @@ from django_keyspace.client import timers
 
 logger = logging.getLogger("django_keyspace.backend")
 
-_Result = TypeVar("_Result")
 
 GRACE_S: Final = 0.25
 """A cancelled caller waits this long for the work. That is usually enough, and a site's timeout still works in an outage."""
@@ -23,14 +20,14 @@ _unattended: Final[set[asyncio.Task[Any]]] = set()
 """The tasks whose callers have left. An event loop refers to its tasks only weakly."""
 
 
-class _LastingTask(asyncio.Task[_Result]):
+class _LastingTask[R](asyncio.Task[R]):
     """A task that ``asyncio.run()`` waits for at its end, instead of cancelling it. Under WSGI, each view has such an end."""
 
     def cancel(self, msg: object = None) -> bool:
         return False
 
 
-async def run_to_completion(work: Coroutine[Any, Any, _Result]) -> _Result:
+async def run_to_completion[R](work: Coroutine[Any, Any, R]) -> R:
     """Await a coroutine in a task of its own, which no cancellation interrupts, and return its result.
 
     A cancelled caller waits up to ``GRACE_S`` for the work, and then raises ``CancelledError`` in any case. The work continues,
@@ -68,14 +65,14 @@ def has_caller_left() -> bool:
     return asyncio.current_task() in _unattended
 
 
-async def call_in_thread(function: Callable[[], _Result]) -> _Result:
+async def call_in_thread[R](function: Callable[[], R]) -> R:
     """Like ``sync_to_async(function)()``, but it also works once the caller's request has ended, and its thread with it.
 
     The function runs in the request's thread if that is still possible, and otherwise in a thread of the event loop's pool.
     """
     has_begun = False
 
-    def call_in_request_thread() -> _Result:
+    def call_in_request_thread() -> R:
         nonlocal has_begun
         has_begun = True
         return function()
@@ -91,7 +88,7 @@ async def call_in_thread(function: Callable[[], _Result]) -> _Result:
     return await sync_to_async(_outside_request, thread_sensitive=False)(function)
 
 
-def _outside_request(function: Callable[[], _Result]) -> _Result:
+def _outside_request[R](function: Callable[[], R]) -> R:
     from django.db import close_old_connections  # a cache needs no database otherwise
 
     try:

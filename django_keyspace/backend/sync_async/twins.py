@@ -16,7 +16,7 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Callable, Coroutine
-from typing import Any, Concatenate, Final, ParamSpec, TypeVar
+from typing import Any, Concatenate, Final
 
 from asgiref.sync import sync_to_async
 
@@ -26,17 +26,13 @@ from django_keyspace.backend.sync_async.effects import needs_thread
 from django_keyspace.exceptions import CannotSerialize
 from django_keyspace.operations.steps import Steppable, Steps
 
-P = ParamSpec("P")
-R = TypeVar("R")
-Self_ = TypeVar("Self_", bound="Steppable")
-
 _PUBLIC_NAMES: Final = {"expire_key": "expire"}
 """Methods whose steps are named differently, because the cache uses ``_name`` for something else."""
 
 
-def twins(
-    steps: Callable[Concatenate[Self_, P], Steps[R]], name: str = ""
-) -> tuple[Callable[Concatenate[Self_, P], R], Callable[Concatenate[Self_, P], Coroutine[Any, Any, R]]]:
+def twins[Owner: Steppable, **P, R](
+    steps: Callable[Concatenate[Owner, P], Steps[R]], name: str = ""
+) -> tuple[Callable[Concatenate[Owner, P], R], Callable[Concatenate[Owner, P], Coroutine[Any, Any, R]]]:
     """Return the sync and the async method for a steps method.
 
     Arguments:
@@ -49,16 +45,16 @@ def twins(
     name = name or steps.__name__.removeprefix("_")
     public_name = _PUBLIC_NAMES.get(name, name)
 
-    def guarded_steps(self: Self_, /, *args: P.args, **kwargs: P.kwargs) -> Steps[R]:
+    def guarded_steps(self: Owner, /, *args: P.args, **kwargs: P.kwargs) -> Steps[R]:
         key = args[0] if args else kwargs.get("key")
         writes_refused = refusing_writes(self, public_name, steps(self, *args, **kwargs), key)
         return guarding_reads(self, writes_refused, key)
 
-    def method(self: Self_, /, *args: P.args, **kwargs: P.kwargs) -> R:
+    def method(self: Owner, /, *args: P.args, **kwargs: P.kwargs) -> R:
         make_steps = guarded_steps if write_guards() else steps
         return self._run(make_steps(self, *args, **kwargs))
 
-    async def amethod(self: Self_, /, *args: P.args, **kwargs: P.kwargs) -> R:
+    async def amethod(self: Owner, /, *args: P.args, **kwargs: P.kwargs) -> R:
         make_steps = guarded_steps if write_guards() else steps
         try:
             return await self._arun(make_steps(self, *args, **kwargs))
@@ -71,7 +67,7 @@ def twins(
     return method, amethod
 
 
-async def arun_encoding(owner: Steppable, make_steps: Callable[[], Steps[R]]) -> R:
+async def arun_encoding[R](owner: Steppable, make_steps: Callable[[], Steps[R]]) -> R:
     """Run steps that encode values, on the running loop. They are made a second time if the encoding needs a thread."""
     try:
         return await owner._arun(make_steps())
@@ -81,7 +77,7 @@ async def arun_encoding(owner: Steppable, make_steps: Callable[[], Steps[R]]) ->
     return await _encode_in_thread(owner, make_steps())
 
 
-async def _encode_in_thread(owner: Steppable, steps: Steps[R]) -> R:
+async def _encode_in_thread[R](owner: Steppable, steps: Steps[R]) -> R:
     """Run steps in a thread up to their first operation, and the rest on the running loop.
 
     Pickling a value may query the database (a lazy queryset), which is not allowed on an event loop's thread. Values are
@@ -90,7 +86,7 @@ async def _encode_in_thread(owner: Steppable, steps: Steps[R]) -> R:
     return await owner._arun_from(await sync_to_async(next)(steps), steps)
 
 
-def named_like_method(steps: Callable[P, R]) -> Callable[P, R]:
+def named_like_method[**P, R](steps: Callable[P, R]) -> Callable[P, R]:
     """Make the ``TypeError`` for a wrong argument of ``block.touch()`` name ``touch``, though a block calls ``_touch``."""
     steps.__qualname__ = steps.__name__.removeprefix("_")
     return steps

@@ -5,8 +5,6 @@ SQL does not say which rows it changes. So a value that depends on an object als
 the call stack tells them from others. In doubt, a statement counts as a bulk write, which merely discards more values.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Callable, Collection, Iterable, Iterator

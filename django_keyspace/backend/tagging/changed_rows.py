@@ -7,8 +7,6 @@ A model is *registered* if it was passed to ``tags.register()``. Models are iden
 ``"shop.product"``, which a migration's versions of them share.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator

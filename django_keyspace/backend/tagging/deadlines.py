@@ -4,8 +4,6 @@ The deadline is written as a tag, such as ``"expires:1800000000000"``. It then r
 in the same way as any other tag.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Collection

@@ -1,7 +1,5 @@
 """Tags of key-value models, which send no SQL. Their storage reports its reads and writes here."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable
 from typing import Any, Final

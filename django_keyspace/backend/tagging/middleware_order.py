@@ -1,7 +1,5 @@
 """Checks that ``TagMiddleware`` is in its place. Otherwise, pages and fragments would miss the tags of their queries."""
 
-from __future__ import annotations
-
 import functools
 from typing import Final, NamedTuple
 

@@ -7,8 +7,6 @@ Deleting an object of a *watched* model can change a registered object without a
 Writes without any signal are left to ``bulk_writes.py``, and key-value models to ``key_value_models.py``.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable
 from functools import partial

@@ -1,7 +1,5 @@
 """The base class of the execute wrappers that invalidate tags after SQL statements."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Collection, Iterator
 from functools import lru_cache
@@ -16,7 +14,7 @@ from django_keyspace.backend.tagging.tables import Access, Scanner
 
 logger = logging.getLogger("django_keyspace.tags")
 
-Changed = Callable[[Collection[str], Any], None]
+type Changed = Callable[[Collection[str], Any], None]
 """Gets the names of changed tags, and the database connection that changed them or None."""
 
 _CACHED_SCANS_MAX: Final = 1024

@@ -3,8 +3,6 @@
 This is a scan for words, not a parser. In doubt, a statement reads and writes every table that it names.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 All access to Django's undocumented state of transactions is here, also that of ``kv/access/rollbacks.py``.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 from collections.abc import Callable, Collection, Sequence
@@ -18,7 +16,7 @@ from django_keyspace.exceptions import KeyspaceError
 
 logger = logging.getLogger("django_keyspace.backend")
 
-Invalidate = Callable[[Collection[str]], object]
+type Invalidate = Callable[[Collection[str]], object]
 
 _deferred: Final[ContextVar[tuple[DeferredInvalidation, ...]]] = ContextVar("django_keyspace_deferred", default=())
 

@@ -1,7 +1,5 @@
 """Tells SQL views from tables. No statement writes a view, so its own tag is never invalidated."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from typing import Any, Final
 

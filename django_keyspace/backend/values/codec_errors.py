@@ -1,7 +1,5 @@
 """The errors of ``codec.py``."""
 
-from __future__ import annotations
-
 from pickle import PickleError  # noqa: TID251
 
 from django_keyspace.exceptions import CannotSerialize

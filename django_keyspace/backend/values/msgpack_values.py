@@ -1,7 +1,5 @@
 """Converts a site's values to MessagePack, and back."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgpack

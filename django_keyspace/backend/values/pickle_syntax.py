@@ -3,8 +3,6 @@
 Even a pickle that names no function can exhaust the stack or the processor of the process that loads it.
 """
 
-from __future__ import annotations
-
 import pickletools
 from collections.abc import Iterator
 from itertools import islice

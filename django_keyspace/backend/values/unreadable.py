@@ -1,7 +1,5 @@
 """Decides what a read makes of data that it cannot load. An evictable value is a miss. Any other may be the only copy."""
 
-from __future__ import annotations
-
 from django_keyspace._utils.quoting import shown
 from django_keyspace.backend.arguments.session_keys import is_session_key
 from django_keyspace.backend.tagging.computations import is_page_key

@@ -5,14 +5,12 @@ the same *pattern*: the key without its numbers and hashes, and the timeout, whi
 A wrong guess costs only a round trip.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 
 _PATTERNS_MAX: Final = 256
 _HEX_DIGITS: Final = b"0123456789abcdef"
-_Pattern = tuple[bytes, int]
+type _Pattern = tuple[bytes, int]
 
 
 def _pattern(key: bytes, expire: object) -> _Pattern:

@@ -10,8 +10,6 @@ Any of the four calls is a *pop* here. Its *source* is a key and an *end*: the l
 is empty, for the key's whole value. A *block* is a batch or an atomic block.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
@@ -38,7 +36,7 @@ _RIGHT: Final = b"right"
 _WHOLE: Final = b""
 _DIGITS_MAX: Final = 18
 
-_Source = tuple[bytes, bytes]
+type _Source = tuple[bytes, bytes]
 """A key, and the end of its list or ``_WHOLE`` for its value."""
 
 

@@ -3,8 +3,6 @@
 Threads do this, since the holder or its event loop may be blocked. One thread watches all leases, and ends when there are none.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading

@@ -7,8 +7,6 @@ no further argument or result. Two objects take that place:
 - A :class:`Refill` surrounds ``add``. It learns what the key has afterwards, so that nothing has to be read again.
 """
 
-from __future__ import annotations
-
 from contextvars import ContextVar
 from typing import Final, Self
 

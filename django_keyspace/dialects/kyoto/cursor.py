@@ -1,17 +1,12 @@
 """Kyoto Tycoon's cursor. It holds no transaction: it remembers a key, and each call reads the current data."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TypeVar
 
 from django_keyspace.dialects.kyoto.records import Row
 from django_keyspace.operations import AFTER, Expire, Value, ops
 from django_keyspace.operations.steps import Steps
 from django_keyspace.store.records.record import unchanged
-
-T = TypeVar("T")
 
 
 @dataclass(slots=True)
@@ -57,7 +52,7 @@ class CursorState:
         yield from self.step(self.forward)
         return existed
 
-    def seize(self, decode: Callable[[bytes, bytes], T]) -> Steps[T | None]:
+    def seize[T](self, decode: Callable[[bytes, bytes], T]) -> Steps[T | None]:
         """Delete the current record, move on, and return ``decode(key, record)``. If that raises, the record stays."""
         while (row := (yield from self.row())) is not None:
             decoded = decode(*row)

@@ -1,7 +1,5 @@
 """Kyoto Tycoon's expiration times, which count whole seconds."""
 
-from __future__ import annotations
-
 from time import time_ns
 
 from django_keyspace.operations import DEADLINE_MS_MAX, Expire

@@ -1,7 +1,5 @@
 """Tokyo Tyrant's ``misc`` commands, which take and return lists of bytes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Final
@@ -15,7 +13,7 @@ from django_keyspace.operations.range_scans import RangeScan
 from django_keyspace.operations.searches import match_regex
 from django_keyspace.operations.steps import Steps
 
-Words = list[bytes]
+type Words = list[bytes]
 _LIMITS: Final = Limits()
 # Clients split the result of the command "error" into Tokyo Cabinet's error code and a message.
 _SUCCESS: Final = "0: success"

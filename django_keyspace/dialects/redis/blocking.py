@@ -30,7 +30,7 @@ _TIMEOUT_S_MAX: Final = 2**63 / 1000
 _POPS: Final = {"blpop": "lpop", "brpop": "rpop", "bzpopmin": "zpopmin", "bzpopmax": "zpopmax"}
 COMMAND_NAMES: Final = frozenset(name.encode() for name in (*_POPS, "blmove", "brpoplpush"))
 
-Pop = Callable[[bytes], Steps[Any]]
+type Pop = Callable[[bytes], Steps[Any]]
 """Pops from one key. Returns the reply, or None if the key is empty."""
 
 

@@ -1,7 +1,5 @@
 """Looks up Redis commands. Importing this module fills the table."""
 
-from __future__ import annotations
-
 from django_keyspace.dialects.redis import (
     blocking,
     collections,

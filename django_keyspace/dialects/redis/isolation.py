@@ -4,8 +4,6 @@ This serves ``redis.call`` in Lua, and transactions that read before they write.
 leader as the operation ``script``; ``scripting/runner.py`` commits their writes, and retries after a conflict.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import cached_property
 from hashlib import sha1

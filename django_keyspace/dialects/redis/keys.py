@@ -8,8 +8,6 @@ together. Elsewhere, ``context.read_for_update`` raises ``NeedsIsolation``, and 
 isolation. A record's *deadline* is the time of its expiry in milliseconds since the epoch, or 0 if it never expires.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Sequence
 from functools import partial

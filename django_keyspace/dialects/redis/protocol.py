@@ -1,7 +1,5 @@
 """Parses Redis requests, and encodes RESP2 and RESP3 replies. Does no I/O."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -17,7 +15,7 @@ UNAUTHENTICATED_BYTES_MAX: Final = 16 * 1024
 """The limit for one argument before authentication."""
 _LINE_BYTES_MAX: Final = 32
 
-RedisRequest = Sequence[bytes]
+type RedisRequest = Sequence[bytes]
 """A command's name and its arguments."""
 
 

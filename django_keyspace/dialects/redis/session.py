@@ -1,7 +1,5 @@
 """The state of a Redis client, and the dispatch of its requests. Does no I/O."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from itertools import count

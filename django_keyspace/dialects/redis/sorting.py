@@ -5,8 +5,6 @@ stored data, so these commands always run in isolation, where all their operatio
 that need data are generators, which yield operations for the store and receive their results.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial

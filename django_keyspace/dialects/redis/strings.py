@@ -7,8 +7,6 @@ A command that writes depending on what it has read must run *in isolation*, whe
 together. Elsewhere it raises ``NeedsIsolation``, and the caller runs it again in isolation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final

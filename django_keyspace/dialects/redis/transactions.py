@@ -30,8 +30,8 @@ if TYPE_CHECKING:
 ISOLATED_TIME_MS: Final = 8_000
 """Less than the time that a follower waits for the leader."""
 
-Conditions = Sequence[tuple[int, tuple[object, ...]]]
-Queued = tuple[Command, RedisRequest]
+type Conditions = Sequence[tuple[int, tuple[object, ...]]]
+type Queued = tuple[Command, RedisRequest]
 """A queued command: its row in the table, called ``spec``, and the words that the client sent."""
 
 

@@ -1,7 +1,5 @@
 """Converts between Redis strings and typed records."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from django_keyspace.dialects.redis.errors import NOT_AN_INTEGER

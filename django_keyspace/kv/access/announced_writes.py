@@ -1,7 +1,5 @@
 """Keeps the write of objects together with their ``post_save`` or ``post_delete``."""
 
-from __future__ import annotations
-
 import logging
 from dataclasses import dataclass
 from functools import partial

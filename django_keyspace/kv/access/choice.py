@@ -7,8 +7,6 @@ Queries and writes work differently in a transaction, and their code is in highe
 ``Writer.run()`` each branch once on the kind of access. Other code may only use ``is_direct``, for a fast path or a limit.
 """
 
-from __future__ import annotations
-
 from django.core.cache import caches
 
 from django_keyspace.backend.direct_writes import is_guarded, write_guards

@@ -4,18 +4,16 @@ The tracker forgets what has changed when ``save()`` returns. But the receivers 
 after a rollback the object may be saved again. Both need the tracker as it was.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from typing import Any, Final
+from typing import Any
 
 from django_keyspace.exceptions import UnknownOutcome
 from django_keyspace.kv.access.announced_writes import AnnouncedWrite
 
-_ABSENT: Final = object()
+_ABSENT = sentinel("_ABSENT")
 
-TrackedValues = list[tuple[Any, dict[str, Any]]]
+type TrackedValues = list[tuple[Any, dict[str, Any]]]
 """Trackers, each with the values that it compares its object with."""
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.kv.records import ModelState
@@ -16,7 +16,7 @@ from django_keyspace.kv.records import ModelState
 if TYPE_CHECKING:
     from django_keyspace.kv.model import Model
 
-_ABSENT: Final = object()
+_ABSENT = sentinel("_ABSENT")
 
 
 class ObjectStates:

@@ -4,8 +4,6 @@ A block does not commit if the rollback is already certain. A later one logs a w
 Django has no rollback hook, but it drops the commit hooks of an atomic block that rolls back.
 """
 
-from __future__ import annotations
-
 import logging
 import weakref
 

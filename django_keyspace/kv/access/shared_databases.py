@@ -1,7 +1,5 @@
 """Keeps sites that share a database from sharing their objects by accident."""
 
-from __future__ import annotations
-
 from django.core.cache.backends.base import BaseCache, default_key_func
 
 from django_keyspace.backend.cache import KeyspaceCache

@@ -5,8 +5,6 @@ the state of objects. A savepoint is a position in that log. Reads are never und
 block may rely on what that block has seen.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading
@@ -17,7 +15,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol
 
 from django_keyspace.backend.sync_async.shielding import call_in_thread
 from django_keyspace.backend.tagging import computations
@@ -29,8 +27,6 @@ from django_keyspace.kv.access.view import Condition, View
 from django_keyspace.kv.schema.index_status import IndexState
 from django_keyspace.operations import Call
 from django_keyspace.operations.steps import Steps
-
-T = TypeVar("T")
 
 
 class Announcement(Protocol):
@@ -260,7 +256,7 @@ class Transaction:
         """Add an entry to the undo log."""
         self._undo_log.append((_innermost.get(), undo))
 
-    def append(self, items: list[T], item: T) -> None:
+    def append[T](self, items: list[T], item: T) -> None:
         """Append to a list, until a rollback."""
         with self.lock:
             self.require_open()

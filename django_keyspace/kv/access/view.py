@@ -8,8 +8,6 @@ fetched. A query fetches whole pages, and guards only the rows that it has passe
 ends included. All keys are keys of the store.
 """
 
-from __future__ import annotations
-
 import itertools
 import time
 from bisect import bisect_left, bisect_right
@@ -32,8 +30,8 @@ WRITTEN_KEYS_MAX: Final = 45_000
 _pending_revisions: Final = itertools.count(2**62)
 """No store reaches these, so a condition on one fails instead of matching another write."""
 
-Condition = tuple[Any, ...]
-Conditions = dict[Condition, None]
+type Condition = tuple[Any, ...]
+type Conditions = dict[Condition, None]
 """An ordered set."""
 
 

@@ -51,7 +51,7 @@ if TYPE_CHECKING:
 
 RECORD_TAG = int(ValueType.MSGPACK)
 ENTRY_TAG = int(ValueType.BYTES)
-UNSET: Final[Any] = object()
+UNSET: Final[Any] = sentinel("UNSET")
 """A timeout that was not given: a new object gets the model's, another keeps its deadline."""
 
 

@@ -12,8 +12,6 @@ what they have stored from what this release has:
 This module deals with the marks, and ``schema/rules_status.py`` with the other two.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import msgpack

@@ -10,8 +10,6 @@ Without ``Meta.orm_hooks``, those releases differed from the ORM in three ways t
 Only ``keyspace_reindex`` stores the result. Other code uses it to decide whether an object must be refused.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
@@ -27,7 +25,7 @@ from django_keyspace.kv.field_hooks import overrides
 from django_keyspace.kv.fields import OrmFieldPlan, plain_form, typed
 from django_keyspace.kv.queries.terms import Json
 
-_FAILED: Final = object()
+_FAILED = sentinel("_FAILED")
 _FIELDS_WITHOUT_BYTES: Final = (
     models.BooleanField,
     models.IntegerField,

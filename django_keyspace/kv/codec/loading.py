@@ -1,7 +1,5 @@
 """Decides which of a site's own code runs when an object is loaded."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from typing import Any

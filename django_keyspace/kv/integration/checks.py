@@ -24,7 +24,7 @@ from django_keyspace.kv.upkeep.unclaimed_objects import has_store
 if TYPE_CHECKING:
     from django_keyspace.kv.model import Model
 
-Apps = Sequence[AppConfig] | None
+type Apps = Sequence[AppConfig] | None
 
 
 def _models(app_configs: Apps) -> list[type[Model]]:

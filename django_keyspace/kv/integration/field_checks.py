@@ -1,7 +1,5 @@
 """Finds the custom fields that need a database, for the system checks."""
 
-from __future__ import annotations
-
 import datetime
 import uuid
 import warnings

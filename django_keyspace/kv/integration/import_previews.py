@@ -3,8 +3,6 @@
 That package previews an import by running it in an SQL transaction that it rolls back, which leaves objects written.
 """
 
-from __future__ import annotations
-
 import functools
 from importlib import import_module
 from typing import Any

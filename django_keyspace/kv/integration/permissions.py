@@ -1,7 +1,5 @@
 """Creates the content types and permissions of key-value models after ``migrate``, as Django does for its own models."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.apps import AppConfig

@@ -4,8 +4,6 @@ Python cannot compare such a time with one that has no zone, and a database's co
 zone out. A column value still remembers it, so that ``values()`` and ``F()`` give what was stored.
 """
 
-from __future__ import annotations
-
 import datetime
 from typing import Any
 

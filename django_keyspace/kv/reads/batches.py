@@ -3,8 +3,6 @@
 Fast path for scans: the loops over the objects then run in C, and a field is converted only if a term asks for it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import compress
 from operator import itemgetter

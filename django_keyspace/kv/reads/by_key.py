@@ -1,7 +1,5 @@
 """Loads one object by its key, without a query."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from decimal import Decimal
 from typing import Any

@@ -10,8 +10,6 @@ plan. The keys of the results come from one read, so that objects which move in 
 - A scan is a *snapshot* unless it had to be read in pages while others wrote, and no state was held (``query_state.py``).
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

@@ -7,8 +7,6 @@ unit of the calendar, such as the month of ``TruncMonth``. Dates in one period c
 A plan has *exact ranges* if each of its rows matches. It is *decided by keys* if no object has to be loaded to tell.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from decimal import Decimal
 from typing import Any, Final, NamedTuple

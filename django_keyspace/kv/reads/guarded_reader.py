@@ -7,8 +7,6 @@ the plan's order stops at its last match, and does not depend on the rows beyond
 Guarding waits until the query has its answer. What an abandoned attempt has read would only cause a conflict.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field

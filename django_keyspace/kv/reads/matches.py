@@ -8,8 +8,6 @@ A ``Found`` is a pair of an object's key and its record. A *row* is a key in the
 records or of an index. Methods that return ``Steps`` yield operations to the store, and receive their results.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from itertools import chain
 from operator import itemgetter
@@ -38,7 +36,7 @@ _WHOLE_FIRST_ROWS: Final = 400
 _LONG_WALK_ROWS: Final = 190
 """Beyond pages of this size, they grow twice as fast. That makes up for the call that ends a held state."""
 
-_Sortable = tuple[list[bytes], Found]
+type _Sortable = tuple[list[bytes], Found]
 """A record behind the values that it is sorted by."""
 
 

@@ -10,8 +10,6 @@ inclusive lower and an exclusive upper row. A *probe* tests a condition by looki
 index. A *rival* is another plan for the query, to which the scan *gives way* if it turns out to be cheaper.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Sequence
 from operator import attrgetter

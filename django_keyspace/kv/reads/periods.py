@@ -3,8 +3,6 @@
 A *bound* term has the current time zone filled in as a constant. *Siblings* are conditions that AND joins.
 """
 
-from __future__ import annotations
-
 import datetime
 from typing import Any, Final, NamedTuple
 

@@ -13,8 +13,6 @@ The cursor makes the final choice.
 - An entry that would be too long keeps its first ``EXACT_BYTES`` bytes, and a hash replaces the rest.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from typing import Final, NamedTuple

@@ -7,13 +7,11 @@ reads are repeated in it. If a repeated read has another result than before, or 
 Reads of the schema, and scans that only choose a plan, are no part of the answer and bypass all this.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
 from collections.abc import Callable, Sequence
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn
 
 from django_keyspace.backend.sync_async.effects import Sleep, pauses_s
 from django_keyspace.backend.sync_async.shielding import leave_running
@@ -27,8 +25,7 @@ from django_keyspace.operations.steps import Steps
 from django_keyspace.store.reads.scans import RECORD_BYTES_MAX
 from django_keyspace.store.records.record import revision_of
 
-T = TypeVar("T")
-Records = list[bytes | None]
+type Records = list[bytes | None]
 
 _ATTEMPTS: Final = 8
 _LISTED_READS_MAX: Final = 3
@@ -257,7 +254,7 @@ class OneState(QueryState):
 
     # ------------------------------------------------------------------------------------------- running a query
 
-    def run(self, query: Callable[[QueryState], Steps[T]]) -> Steps[T]:
+    def run[T](self, query: Callable[[QueryState], Steps[T]]) -> Steps[T]:
         """Run a query until all its reads have seen one state, and return its answer."""
         for _ in range(_ATTEMPTS):
             try:
@@ -292,7 +289,7 @@ class OneState(QueryState):
             yield "end_state", self._name
 
 
-def in_one_state(storage: Storage, readings: Readings, query: Callable[[QueryState], Steps[T]]) -> Steps[T]:
+def in_one_state[T](storage: Storage, readings: Readings, query: Callable[[QueryState], Steps[T]]) -> Steps[T]:
     """Return the answer of a query whose reads all see one state. ``query`` may be called several times.
 
     Arguments:

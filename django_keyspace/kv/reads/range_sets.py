@@ -4,8 +4,6 @@ A *source* is an index, or the records in the order of their keys (``planner.py`
 becomes the two ranges of the index on ``score`` before and after 5.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Final
 

@@ -9,11 +9,9 @@
 - A *run* is a stretch of an index whose entries have the same values (``groups.py``).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from django_keyspace.backend.tagging.key_value_models import needs_deadlines, note_read
 from django_keyspace.kv.access.base import Access
@@ -34,8 +32,7 @@ from django_keyspace.kv.reads.scan_warning import warn_of_scan
 from django_keyspace.kv.records import Found
 from django_keyspace.operations.steps import Steps
 
-T = TypeVar("T")
-Rows = list[tuple[Row, Found]]
+type Rows = list[tuple[Row, Found]]
 """Rows, each with the record that it was read from; for a group, with its first record, if any was read."""
 _NO_RECORD: Final[Found] = (b"", b"")
 
@@ -123,7 +120,7 @@ class Results:
         return cls(access, state, query, where, order, [bound[term] for term in selected], merging)
 
     @classmethod
-    def _in_one_state(
+    def _in_one_state[T](
         cls, access: Access, query: Query, readings: Readings | None, read: Callable[[Results], Steps[T]]
     ) -> Steps[tuple[Results, T]]:
         """Start a query and read from it, as often as it takes to see one state. Returns the last run and what it read."""

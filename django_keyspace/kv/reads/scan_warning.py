@@ -1,7 +1,5 @@
 """Warns of queries that load many objects in vain."""
 
-from __future__ import annotations
-
 from django_keyspace.kv.access.storage import Storage
 from django_keyspace.kv.errors import warn
 from django_keyspace.kv.queries.scan_warning import ScanWarning

@@ -4,8 +4,6 @@ A *scan* reads ranges of keys in one transaction. A *rival* is another plan for 
 that one turns out to be cheaper. ``operations/scan_questions.py`` defines the arguments and results.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from typing import Any, Final

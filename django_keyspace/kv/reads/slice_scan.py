@@ -8,8 +8,6 @@ Objects that tie in the plan's index form a *run*. If the scan cannot order a ru
 the whole run, and the client sorts it. The *lead* is the number of listed objects that then come before the offset.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from django_keyspace.kv.access.storage import Storage

@@ -10,8 +10,6 @@ none, or if *probes* enforce them by looking for each object's entry in other in
 loaded and tested. ``plan.sort`` is the part of the order that the plan's source does not provide.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from django_keyspace.kv.access.storage import Storage

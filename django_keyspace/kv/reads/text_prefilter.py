@@ -4,8 +4,6 @@ Fast path for searches, in which decoding takes most of the time. A record holds
 its bytes contain the wanted text. If that cannot be assumed, all records are kept.
 """
 
-from __future__ import annotations
-
 import functools
 import re
 from bisect import bisect_right

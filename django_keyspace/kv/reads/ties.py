@@ -8,8 +8,6 @@ A *source* is an index, or the records in the order of their keys. A plan's sour
 query's order, ``presorted``, and leaves the rest, ``sort``.
 """
 
-from __future__ import annotations
-
 from django_keyspace.kv.access.storage import Storage
 from django_keyspace.kv.queries.terms import Order
 from django_keyspace.kv.reads.planner import QueryPlan, Range, Source, count_presorted, fixed_fields, sources

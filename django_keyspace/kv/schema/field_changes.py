@@ -3,8 +3,6 @@
 ``codec/field_record.py`` describes the record. ``field_conversion.py`` converts the objects themselves.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Collection, Iterable, Mapping
 

@@ -5,8 +5,6 @@ keep a value from being converted again. A conversion *narrows* a value if it lo
 operator's *consent*.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections import Counter

@@ -8,8 +8,6 @@ and its deadline is that of the owner's record. A :class:`Drift` describes one f
 object's key and the entry. For a fault of the record itself, the name and the entry are empty.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from django_keyspace._utils.interrupts import reraise_interrupt

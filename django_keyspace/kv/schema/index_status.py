@@ -11,8 +11,6 @@ Every write is conditional on both records, and on the field record, being as th
 a different definition must rewrite these two first, so it cannot bypass an index unnoticed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Iterator
@@ -40,7 +38,7 @@ PLACED_FORMAT: Final = 1
 TRUSTED_S: Final = 1.0
 """A reader rereads the records after this time."""
 
-Records = list[bytes | None]
+type Records = list[bytes | None]
 """The schema and the layout."""
 
 

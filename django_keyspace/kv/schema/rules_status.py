@@ -1,7 +1,5 @@
 """Keeps a model's rules record in the store, which says whether its custom fields are converted: see ``codec/field_rules.py``."""
 
-from __future__ import annotations
-
 import contextlib
 from typing import Final
 

@@ -1,7 +1,5 @@
 """``kv.atomic()`` and ``kv.on_commit()``."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import inspect
@@ -9,7 +7,7 @@ import logging
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
-from typing import Any, Final, TypeVar, cast, overload
+from typing import Any, Final, cast, overload
 
 from asgiref.sync import iscoroutinefunction
 
@@ -39,7 +37,6 @@ from django_keyspace.operations.steps import Steps, map_calls
 
 logger = logging.getLogger("django_keyspace.kv")
 
-Function = TypeVar("Function", bound=Callable[..., Any])
 
 _INTEGRITY_ERRORS: Final = (CheckViolation, ConstraintViolation, DuplicateValue)
 """A rival can cause these halfway through a block: the seat was free when it was read, but its order exists by now.
@@ -300,7 +297,7 @@ class AtomicBlock:
     async def __aexit__(self, kind: type[BaseException] | None, error: Any, traceback: Any) -> None:
         await _pop_block().__aexit__(kind, error, traceback)
 
-    def __call__(self, function: Function) -> Function:
+    def __call__[Function: Callable[..., Any]](self, function: Function) -> Function:
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise NotSupported(
                 "kv.atomic() cannot decorate a generator, whose body would run after the block has ended. "
@@ -366,7 +363,7 @@ def _pop_block() -> _Outermost | _Inner:
 @overload
 def atomic(using: str | None = "default", *, retry: bool = False) -> AtomicBlock: ...
 @overload
-def atomic(using: Function) -> Function: ...
+def atomic[Function: Callable[..., Any]](using: Function) -> Function: ...
 def atomic(using: Any = "default", *, retry: bool = False) -> Any:
     """Write objects and keys of one alias all together, or not at all.
 

@@ -6,8 +6,6 @@ both read and required raises ``ConditionFailed``. Its calls are those on keys, 
 entry.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable
 from typing import Any

@@ -1,7 +1,5 @@
 """The ``block`` of ``with kv.atomic() as block``: calls and conditions on keys, which commit with the objects."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any

@@ -4,8 +4,6 @@ Outside an SQL transaction, that method sends its job at once, and the broker ad
 ``ATOMIC_REQUESTS``, the job waits among Django's commit hooks, and would be sent even if the block had failed.
 """
 
-from __future__ import annotations
-
 import sys
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Decides whether, and when, a function with ``kv.atomic(retry=True)`` runs again."""
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Stores objects in the form that their changed fields require, for ``keyspace_reindex``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from django_keyspace.kv.access.storage import Storage

@@ -5,8 +5,6 @@ Such a block also has the conditions of ``schema.for_writing()``. If one of thos
 makes the next attempt read the schema again.
 """
 
-from __future__ import annotations
-
 from django_keyspace.kv.access.storage import Storage
 from django_keyspace.kv.access.store_access import StoreAccess
 from django_keyspace.kv.codec.codec import ENTRY_TAG, UNSET

@@ -1,7 +1,5 @@
 """Readable labels for the binary keys of ``key_layout.py``, for reports such as the slow log."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Final

@@ -4,8 +4,6 @@ While objects move, the layout has no key, so all processes refuse to use the mo
 can be repeated.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from django_keyspace.kv.access.storage import Storage

@@ -3,8 +3,6 @@
 This is no system check. Those would also stop ``keyspace_reindex``, which is the remedy, and ``call_command`` skips them.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Finds stored objects that no model reads, as after a class or an app was renamed, or ``Meta.using`` was changed."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Checks the arguments of an update, and turns them into *changes*: see ``codec/codec.py``."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from django_keyspace.kv.access.storage import Storage

@@ -1,7 +1,5 @@
 """How much one commit of a bulk write may hold. Other writers wait while the store applies it."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from django_keyspace.exceptions import InvalidArgument

@@ -3,8 +3,6 @@
 ``update()`` writes only the fields that it names, so it would store the new amount with the old currency.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Stores the computed default of a new field, such as ``uuid4``, when an older object is first read."""
 
-from __future__ import annotations
-
 from django_keyspace.exceptions import NoSpace
 from django_keyspace.kv.access.storage import Storage
 from django_keyspace.kv.access.store_access import StoreAccess

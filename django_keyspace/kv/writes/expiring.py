@@ -4,8 +4,6 @@ A commit requires each of its objects to be as it was read, and no turn holds of
 than an attempt takes, the write could never succeed. It then commits the lasting objects together, and the others after them.
 """
 
-from __future__ import annotations
-
 from django_keyspace.kv.access.base import Access
 from django_keyspace.kv.writes.write_plans import Write
 from django_keyspace.operations.steps import Steps

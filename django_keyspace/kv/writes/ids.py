@@ -3,8 +3,6 @@
 As in SQL, the sequence is no part of a transaction: blocks do not conflict over it, and a rollback leaves a gap.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from django_keyspace.kv.access.storage import Storage

@@ -10,8 +10,6 @@ it was read, and each unique entry has the expected owner. :meth:`Writer.run` th
 - Inside ``kv.atomic()``, it adds the call to the transaction's pending writes. ``transactions/commit.py`` sends those.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable, Iterator
 from contextvars import ContextVar

@@ -1,7 +1,5 @@
 """Invalidates the tags of the objects that a write has changed, if their model is tracked or registered."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -17,7 +15,7 @@ from django_keyspace.kv.access.storage import Storage
 from django_keyspace.operations import Call
 from django_keyspace.store.records.record import HEADER_BYTES
 
-Change = tuple[bytes | None, bytes | None]
+type Change = tuple[bytes | None, bytes | None]
 """An object's record before a write, and its payload afterwards. None means that it does not exist."""
 
 

@@ -5,15 +5,13 @@ and wait while it exists. The holder's commit deletes it. Turns only decide who 
 correct. So a writer that has waited long enough ignores them, and no call fails because of one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
 import threading
 import time
 from collections.abc import Collection, Sequence
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from django_keyspace._platform import steady_s
 from django_keyspace._utils.checksum import crc32
@@ -25,8 +23,6 @@ from django_keyspace.kv.codec.codec import ENTRY_TAG
 from django_keyspace.operations import Call, ops
 from django_keyspace.operations.steps import Steps
 from django_keyspace.store.records.record import payload_of, unchanged
-
-R = TypeVar("R")
 
 FEW_OBJECTS: Final = 16
 """A write of more objects than this takes the turn of the whole model, and ignores those of single objects."""
@@ -171,7 +167,7 @@ class Turns:
             with contextlib.suppress(KeyspaceError):
                 yield from ops.atomic([], calls)
 
-    def released_after(self, steps: Steps[R]) -> Steps[R]:
+    def released_after[R](self, steps: Steps[R]) -> Steps[R]:
         """Run steps, and end the turns that they leave."""
         try:
             result = yield from steps

@@ -5,8 +5,6 @@ object's deadline. *Data* is a dict of an object's stored values by field name. 
 *ready*, that is complete, and has the conditions on the schema. A :class:`Write` is the planned change of one object.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Final
@@ -26,7 +24,7 @@ from django_keyspace.store.records.record import unchanged
 DELETE: Final[Data] = {}
 """The result of an edit that deletes the object."""
 
-Edit = Callable[[bytes, bytes | None, Data | None], Data | None]
+type Edit = Callable[[bytes, bytes | None, Data | None], Data | None]
 """From an object's key, record and data (None if it does not exist) to its new data, :data:`DELETE`, or None to skip it."""
 
 

@@ -1,7 +1,5 @@
 """``manage.py flush``, which names the key-value models that it does not empty."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django_keyspace.backend.aliases import defined_models

@@ -1,7 +1,5 @@
 """``manage.py keyspace_clients``: lists the clients of a store."""
 
-from __future__ import annotations
-
 import os
 from argparse import ArgumentParser
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """``manage.py keyspace_count``: how many keys begin with a prefix."""
 
-from __future__ import annotations
-
 import json
 from argparse import ArgumentParser
 

@@ -1,7 +1,5 @@
 """``manage.py keyspace_get``: one record, with its type, size and time left."""
 
-from __future__ import annotations
-
 from argparse import ArgumentParser
 
 from django.core.management.base import CommandError

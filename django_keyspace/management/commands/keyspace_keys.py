@@ -1,7 +1,5 @@
 """``manage.py keyspace_keys``: lists keys in order, with their records."""
 
-from __future__ import annotations
-
 import json
 from argparse import ArgumentParser
 from itertools import islice

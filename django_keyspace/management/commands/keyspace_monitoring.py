@@ -1,7 +1,5 @@
 """``manage.py keyspace_monitoring``: alert rules for Prometheus and a dashboard for Grafana, ready to load."""
 
-from __future__ import annotations
-
 from argparse import ArgumentParser
 from importlib.resources import files
 from typing import Final

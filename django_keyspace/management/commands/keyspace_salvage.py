@@ -1,7 +1,5 @@
 """``manage.py keyspace_salvage``: copies the readable records of a refused or damaged folder into a new one."""
 
-from __future__ import annotations
-
 import os
 from argparse import ArgumentParser
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """``manage.py keyspace_set``: store one value."""
 
-from __future__ import annotations
-
 from argparse import ArgumentParser
 
 from django.core.management.base import CommandError

@@ -1,7 +1,5 @@
 """``manage.py keyspace_slowlog``: the latest slow calls."""
 
-from __future__ import annotations
-
 from argparse import ArgumentParser
 from datetime import UTC, datetime
 from typing import Any, Final

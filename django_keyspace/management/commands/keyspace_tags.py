@@ -1,7 +1,5 @@
 """``manage.py keyspace_tags``: shows the tags of a key, or invalidates tags."""
 
-from __future__ import annotations
-
 from argparse import ArgumentParser
 
 from django.core.management.base import CommandError

@@ -1,7 +1,5 @@
 """``manage.py keyspace_top``: what a store holds by prefix, which prefixes miss, and which keys are used most."""
 
-from __future__ import annotations
-
 from argparse import ArgumentParser
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """``manage.py keyspace_ttl``: shows or changes the time until a key expires."""
 
-from __future__ import annotations
-
 from argparse import ArgumentParser
 
 from django.core.management.base import CommandError

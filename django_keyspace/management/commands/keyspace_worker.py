@@ -1,7 +1,5 @@
 """``manage.py keyspace_worker``: runs the tasks of ``django.tasks``."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Collection, Iterator

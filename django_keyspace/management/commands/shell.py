@@ -1,7 +1,5 @@
 """``manage.py shell``, which also imports key-value models."""
 
-from __future__ import annotations
-
 from django_keyspace.backend.aliases import defined_models
 from django_keyspace.management.shadowing import shadowed
 

@@ -14,8 +14,6 @@ cluster's id: its log starts empty and without members, and the leader connects 
 Nothing is announced to other nodes before it is durable. The consensus core starts afterwards.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """Connections that a node opens to other nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from typing import Final

@@ -1,7 +1,5 @@
 """Logs when the disk stops answering, and when it answers again. Elections do not depend on it."""
 
-from __future__ import annotations
-
 import logging
 from time import monotonic
 from typing import Final

@@ -14,8 +14,6 @@ votes would be forgotten. Two records tell them apart:
 Folders of earlier releases have no ``place.json``. Their nodes start as they are, and get one.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import secrets

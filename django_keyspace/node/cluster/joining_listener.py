@@ -1,7 +1,5 @@
 """Accepts connections while a node does not belong to a cluster yet."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import cast
 

@@ -14,8 +14,6 @@ The send queue is bounded for each kind of frame: see :data:`SHARES`. A frame th
 consensus core recovers from lost messages.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -9,8 +9,6 @@ The node asks the other members before it takes part in anything:
   The node exits, and prints the commands for both cases.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Mapping, Sequence
@@ -31,7 +29,7 @@ ASK_AGAIN_S: Final = 0.3
 PATIENCE_S: Final = 2.0
 """How long the leader may take to record an address that its own ``--peer`` names."""
 
-Moved = Mapping[str, tuple[str, str]]
+type Moved = Mapping[str, tuple[str, str]]
 """The recorded and the actual address of each member that has moved, by member id."""
 
 

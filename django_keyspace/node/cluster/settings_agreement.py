@@ -1,7 +1,5 @@
 """Refuses a peer whose settings differ where all nodes of a cluster must agree."""
 
-from __future__ import annotations
-
 from django_keyspace.exceptions import PeerRefused
 from django_keyspace.node.cluster.handshake import PeerHello
 

@@ -4,8 +4,6 @@ A connection belongs to one loop, so the thread has its own to each member, with
 as the main link to that member, which decides whom to dial and reports all trouble.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable

@@ -11,8 +11,6 @@ it.
 Ten times a second, with or without entries, a transaction publishes the log time by which all nodes expire records.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Sequence

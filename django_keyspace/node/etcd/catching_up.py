@@ -5,8 +5,6 @@ The node copies another node's store with the requests that backups use. Meanwhi
 snapshot folder. The driver's ``waits_for`` describes the current step in the node's status.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from functools import partial
@@ -31,7 +29,7 @@ RETRY_MS: Final = 1_000
 CRC_BYTES: Final = 4
 """The size of the checksum before each piece of a copy."""
 
-Ask = Callable[[str, Call, Callable[[list[Any]], None]], None]
+type Ask = Callable[[str, Call, Callable[[list[Any]], None]], None]
 """Sends an operation to the node at an address. The callback gets a list with the result or the error."""
 
 

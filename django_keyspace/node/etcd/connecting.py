@@ -1,7 +1,5 @@
 """Creates the etcd client. Unlike the client, this module can be imported without the ``etcd`` extra."""
 
-from __future__ import annotations
-
 import asyncio
 
 from django_keyspace.exceptions import ConfigurationError

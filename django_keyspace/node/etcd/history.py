@@ -8,8 +8,6 @@ Restoring etcd closes every connection, so one verification holds for as long as
 *epoch*. A new one also begins when the node has a reason to doubt the log.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Sequence
 from functools import partial
 
@@ -27,9 +25,9 @@ from django_keyspace.node.etcd.keys import (
 from django_keyspace.node.raft import Entry
 from django_keyspace.node.state.entries import log_time_of, version_of_entry
 
-_ReadResults = Sequence[Sequence[KeyValue]]
-_Steps = Generator[list[Read], _ReadResults, None]
-Epoch = tuple[int, int]
+type _ReadResults = Sequence[Sequence[KeyValue]]
+type _Steps = Generator[list[Read], _ReadResults]
+type Epoch = tuple[int, int]
 
 
 class Diverged(StorageError):

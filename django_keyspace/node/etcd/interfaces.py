@@ -3,8 +3,6 @@
 Methods and callbacks run on the event loop's thread. A callback is never called before its method has returned.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import NamedTuple, Protocol
 

@@ -4,8 +4,6 @@ The key's value names the node and its lease, and its create revision is the ter
 may campaign. Safety comes from comparing the key in every transaction.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 from functools import partial

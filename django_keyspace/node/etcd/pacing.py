@@ -3,8 +3,6 @@
 The writes themselves are not delayed. They keep their order, and no connection waits behind the writes of another.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field

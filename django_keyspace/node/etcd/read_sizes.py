@@ -4,8 +4,6 @@ etcd limits a read by its number of keys, and an entry takes anything from a few
 the last entries can be far too large for its deadline. The node then has to ask for less, or it would never get past them.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 ENTRIES_FIRST: Final = 8

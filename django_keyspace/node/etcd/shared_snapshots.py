@@ -7,8 +7,6 @@ Several nodes may believe that they lead, and any may crash. So each writes its 
 Losing the folder must not stop a node, so its errors are never :class:`DiskFailed`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Takes snapshots of a node's store, for recovery after a power cut and for pruning the log. Also measures the disk."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from typing import Final

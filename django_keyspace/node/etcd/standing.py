@@ -5,8 +5,6 @@ Nodes have no links to each other, and acknowledge no entries. So each one annou
 obstacle.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple

@@ -4,8 +4,6 @@ The two kinds of time are never mixed. :meth:`NodeClock.monotonic_ms` measures d
 :meth:`NodeClock.wall_ms` only steers the log clock, against which deadlines are compared.
 """
 
-from __future__ import annotations
-
 from threading import Lock
 from typing import Final, Protocol
 

@@ -1,7 +1,5 @@
 """The standby thread: a second event loop, which speaks for a node while its main loop is busy."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -1,7 +1,5 @@
 """The durable log of a node: files, records, recovery, and the thread that writes."""
 
-from __future__ import annotations
-
 from django_keyspace.node.journal.batch import Batch
 from django_keyspace.node.journal.journal import Journal
 from django_keyspace.node.journal.writer import JournalWriter

@@ -1,7 +1,5 @@
 """The unit of writing to a node's journal."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

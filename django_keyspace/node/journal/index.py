@@ -1,7 +1,5 @@
 """An in-memory index of the log: the position of each entry on disk, in twenty bytes per entry."""
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The durable part of the log, read on the loop's thread while the disk thread writes."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from threading import Lock
 from typing import Final

@@ -27,8 +27,6 @@ A written sector is never all zeros: padding is not zero, and a body with a long
 each byte with a constant, so masking again restores the body.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
@@ -58,7 +56,7 @@ _MASK: Final = bytes(byte ^ 0xA5 for byte in range(256))
 _PADDING: Final = b"\xff" * ALIGNMENT
 
 HEADER_BYTES: Final = _HEADER.size
-Buffer = bytes | memoryview
+type Buffer = bytes | memoryview
 ENTRY_HEAD = struct.Struct("<QQB")
 """An entry's body begins with index, term and kind."""
 

@@ -5,8 +5,6 @@ acknowledged. Any other incomplete data is damage, and the node must not start: 
 that it had acknowledged. ``records.py`` explains how the two are told apart.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final

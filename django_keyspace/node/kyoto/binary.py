@@ -7,8 +7,6 @@ the request's flags and its *steps*: a generator that later runs the operations,
 byte.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import groupby
 from operator import itemgetter

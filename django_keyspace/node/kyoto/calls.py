@@ -3,11 +3,9 @@
 Keys of records and of a script's arguments begin with an underscore, so that they are never taken for options.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from math import isfinite
-from typing import Final, TypeVar
+from typing import Final
 
 from django_keyspace.dialects.kyoto import records
 from django_keyspace.dialects.kyoto.cursor import CursorState
@@ -24,11 +22,10 @@ from django_keyspace.operations.steps import Steps
 from django_keyspace.protocol import kyoto_report
 from django_keyspace.protocol.kyoto_report import NEVER_S
 
-T = TypeVar("T")
-Cursors = dict[bytes, CursorState]
+type Cursors = dict[bytes, CursorState]
 """The cursors of a connection, by the ids that the client chose."""
 CURSORS_MAX: Final = 1_000
-Function = Callable[["RpcCall"], Steps[Pairs]]
+type Function = Callable[["RpcCall"], Steps[Pairs]]
 _KEY_PREFIX: Final = b"_"
 _NO_RECORD: Final = "There is no record under this key."
 
@@ -108,7 +105,7 @@ class RpcCall:
         """The arguments that begin with an underscore, without it."""
         return [(name[1:], value) for name, value in self.arguments.items() if name.startswith(_KEY_PREFIX)]
 
-    def bounded(self, steps: Steps[T]) -> Steps[T]:
+    def bounded[T](self, steps: Steps[T]) -> Steps[T]:
         """Run steps that gather keys or records, up to the reply limit."""
         return self.encoding.reply_budget().run(steps)
 
@@ -122,7 +119,7 @@ def _expiry(record: bytes) -> Pairs:
     return {} if seconds == NEVER_S else {b"xt": b"%d" % seconds}
 
 
-def _require_record(result: T | None) -> T:
+def _require_record[T](result: T | None) -> T:
     """Return an operation's result. Raises :class:`Refused` for None or False, which mean that there is no record."""
     if result is None or result is False:
         raise Refused(_NO_RECORD)

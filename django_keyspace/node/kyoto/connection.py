@@ -4,8 +4,6 @@ Both protocols have *silent writes*, which get no reply. A client cannot wait fo
 with a reply starts only after the silent writes that were counted before it, on any connection of the listener.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque

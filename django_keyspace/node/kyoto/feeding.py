@@ -4,8 +4,6 @@ A parser is a generator. It yields the number of bytes that it needs, or a delim
 bytes. It also yields each complete request. Each byte is parsed once, however the stream is split.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator
 from typing import Any, Final, NamedTuple
 
@@ -17,7 +15,7 @@ HEAD_BYTES_MAX: Final = 16 * 1024
 RECORDS_MAX: Final = 1_000_000
 """The limit for one request."""
 
-Reading = Generator[Any, bytes, Any]
+type Reading = Generator[Any, bytes, Any]
 """A parser, or a part of one."""
 
 

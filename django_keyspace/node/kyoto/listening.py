@@ -1,7 +1,5 @@
 """The listeners for clients of Kyoto Tycoon and Tokyo Tyrant."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

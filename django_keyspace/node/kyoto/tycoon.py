@@ -1,7 +1,5 @@
 """The server side of Kyoto Tycoon's protocols: binary and RPC over HTTP, on one port and in any order."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -4,8 +4,6 @@ A request is a magic byte, the command's number, and its arguments: first *numbe
 *parts*. A command's function gets both. It yields operations, and returns its reply without the code.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import modf
 from struct import calcsize, pack, unpack
@@ -32,7 +30,7 @@ DATABASE: Final = 0
 _FRACTIONS: Final = 10**12
 """A float is sent as two integers: its whole part, and its fraction times this number."""
 
-Function = Callable[["TyrantDialect", tuple[int, ...], list[bytes]], Steps[bytes]]
+type Function = Callable[["TyrantDialect", tuple[int, ...], list[bytes]], Steps[bytes]]
 
 
 class TyrantDialect:

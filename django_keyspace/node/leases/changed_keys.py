@@ -1,13 +1,11 @@
 """Tells from a write's arguments which cached records it may change."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from django_keyspace.operations import BLOCKS, OPERATIONS, Call, named_keys, unwrap_once
 from django_keyspace.store.writes.apply import is_culling_write
 
-Change = tuple[int, list[bytes], bytes | None]
+type Change = tuple[int, list[bytes], bytes | None]
 """A database, keys in it, and a prefix if all keys with that prefix may change too."""
 
 _NAME_THEIR_KEYS: Final = frozenset(name for name, row in OPERATIONS.items() if row.changed_keys == "named") - {"evict"}

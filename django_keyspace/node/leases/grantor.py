@@ -4,8 +4,6 @@ The node keeps nothing for each reader. It only knows when its last lease ends, 
 until then. The numbers refer to the rules in ``docs/internals/read-leases.md``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from random import Random
 from typing import Any, Final, Protocol

@@ -3,8 +3,6 @@
 A web worker revokes marks too, and on a busy site just as often. But it makes many other writes in between.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

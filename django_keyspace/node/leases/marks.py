@@ -1,7 +1,5 @@
 """The marked records of one database, and the list of its revoked keys."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final

@@ -1,7 +1,5 @@
 """Decides which keys are read often enough, and written seldom enough, to be marked (rule 1)."""
 
-from __future__ import annotations
-
 from typing import Final
 
 FIRST_READS: Final = 8

@@ -1,7 +1,5 @@
 """The grantor of a single node, which has no leadership to lose."""
 
-from __future__ import annotations
-
 from random import Random
 
 from django_keyspace.node.io.clock import HostClock

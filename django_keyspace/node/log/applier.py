@@ -1,7 +1,5 @@
 """Applies committed entries to the store, in order, and returns their results."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
@@ -29,7 +27,7 @@ GROUP_BYTES_MAX = 4 * 1024 * 1024
 SMALL_GROUP_BYTES_MAX = 1024 * 1024
 """Limits a group of small entries. A follower that waited for a snapshot before each of them would fall ever further behind."""
 
-Applied = Callable[[Sequence[Entry], list[list[Any]]], None]
+type Applied = Callable[[Sequence[Entry], list[list[Any]]], None]
 
 
 class Applies(Protocol):

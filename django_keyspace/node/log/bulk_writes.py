@@ -35,7 +35,7 @@ RELEASED_MIN: Final = 2
 TARGET_MS: Final = 800
 """The window holds about as much as the log completes in this time. Smaller transactions would slow a job down."""
 
-_Resource = bytes | int
+type _Resource = bytes | int
 """A key, or the number of a connection."""
 
 

@@ -4,8 +4,6 @@ This is the seam between serving and replicating. The server proposes writes and
 knowing whether one machine or a cluster is behind them. All methods and callbacks run on the event loop's thread.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Sequence
@@ -71,7 +69,7 @@ class View(Protocol):
         """Run a read or a batch of reads, and return the reply of ``at``: the result, index, staleness and node."""
 
 
-Ready = Callable[[View | KeyspaceError], None]
+type Ready = Callable[[View | KeyspaceError], None]
 
 
 class Reads(Protocol):

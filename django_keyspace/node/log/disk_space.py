@@ -15,8 +15,6 @@ snapshot stays reserved, because the journal cannot be compacted without one.
 A node whose log is in etcd has no journal: see :class:`StoreSpace`. For a full disk, see ``replication/full_disk.py``.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection, Iterable, Iterator
 from typing import Final, NamedTuple

@@ -1,10 +1,8 @@
 """Stops the node on an unexpected exception."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
-from typing import Concatenate, ParamSpec, Protocol, TypeVar
+from typing import Concatenate, Protocol
 
 from django_keyspace.node.raft import BadMessage
 
@@ -18,11 +16,7 @@ class CanFail(Protocol):
         """Stop the node."""
 
 
-T = TypeVar("T", bound=CanFail)
-P = ParamSpec("P")
-
-
-def fail_stop(method: Callable[Concatenate[T, P], None]) -> Callable[Concatenate[T, P], None]:
+def fail_stop[T: CanFail, **P](method: Callable[Concatenate[T, P], None]) -> Callable[Concatenate[T, P], None]:
     """Make an unexpected exception in a method stop its node. Once the node has stopped, the method does nothing."""
 
     @functools.wraps(method)

@@ -8,8 +8,6 @@ for a millisecond. A single writer never waits.
 PostgreSQL's ``commit_siblings`` and ``commit_delay`` serve the same purpose, but need tuning.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

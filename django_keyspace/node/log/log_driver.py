@@ -9,8 +9,6 @@ A subclass provides the ordering. It reports when this node leads, appends entri
 applier, in order and exactly once. For writes, the logs differ in nothing else.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
@@ -33,7 +31,7 @@ from django_keyspace.operations import Call
 from django_keyspace.operations.node_status import ClusterStatus
 from django_keyspace.operations.results import Members
 
-ChangeDone = Callable[[KeyspaceError | None], None]
+type ChangeDone = Callable[[KeyspaceError | None], None]
 """Receives None on success, or an error for a refusal or an unknown outcome."""
 
 

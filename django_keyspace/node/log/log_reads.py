@@ -5,8 +5,6 @@ be. A safe read waits until the cluster has confirmed that it will see every ack
 node's copy, within the limits that the caller sets.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import Any, Final, Protocol

@@ -1,7 +1,5 @@
 """The parts of a runtime, and its status."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from random import Random

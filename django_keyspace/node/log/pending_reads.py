@@ -1,7 +1,5 @@
 """Holds reads until a majority has confirmed the leader and the store has applied what they must see."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from heapq import heapify, heappop, heappush
 from typing import Any, NamedTuple, Protocol

@@ -1,7 +1,5 @@
 """Periodic work of a node in a cluster: expiry, leftovers, snapshots, disk space."""
 
-from __future__ import annotations
-
 from typing import Any, Final, Protocol
 
 from django_keyspace.node.io.clock import LogClock, NodeClock

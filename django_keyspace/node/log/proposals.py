@@ -4,8 +4,6 @@ The writes of one loop iteration become one entry. The queue tracks each of this
 and applied, or until this node loses leadership.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple

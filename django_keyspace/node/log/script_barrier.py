@@ -1,13 +1,11 @@
 """Grants a script exclusive writes after it has lost several conflicts."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 
 from django_keyspace.exceptions import KeyspaceError
 
-Granted = Callable[[KeyspaceError | None], None]
+type Granted = Callable[[KeyspaceError | None], None]
 """Receives None once all other writes are blocked, or the error that prevents it."""
 
 

@@ -1,7 +1,5 @@
 """Base class of cluster members, whether Raft or etcd holds their log."""
 
-from __future__ import annotations
-
 import logging
 import socket
 from abc import ABC, abstractmethod

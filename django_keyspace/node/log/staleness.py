@@ -1,7 +1,5 @@
 """Computes how stale a follower's copy is, from the leader's heartbeats and the locally applied entries."""
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Final, NamedTuple
 

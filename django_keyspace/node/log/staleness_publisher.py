@@ -8,8 +8,6 @@ A store's *generation* changes when the store is replaced. If a Unix group may r
 to be *shared* with that group, by changing the permissions of its files.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

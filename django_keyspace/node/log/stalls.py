@@ -1,7 +1,5 @@
 """Tells a busy event loop from one that is frozen, blocked or caught in an endless loop. Does no I/O."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from django_keyspace.node.io.clock import NodeClock

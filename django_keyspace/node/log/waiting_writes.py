@@ -22,7 +22,7 @@ from django_keyspace.store.records.tag_records import UNCOUNTED_KEY
 if TYPE_CHECKING:
     from django_keyspace.node.log.write_queue import Proposal
 
-Enter = Callable[["Proposal"], None]
+type Enter = Callable[["Proposal"], None]
 """Lets a write continue on its way to the log."""
 
 

@@ -3,8 +3,6 @@
 The standalone, Raft and etcd logs all use this queue, so that their limits, refusals and metrics have the same meaning.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from time import monotonic
@@ -17,7 +15,7 @@ from django_keyspace.node.log.waiting_writes import Enter, WaitingWrites
 from django_keyspace.node.settings.runtime_settings import BYTES_MAX, CALLS_MAX, GROUP_BYTES_MAX, GROUP_CALLS_MAX
 from django_keyspace.operations import Call
 
-Done = Callable[[list[Any]], None]
+type Done = Callable[[list[Any]], None]
 """Receives one result, or one :class:`KeyspaceError`, for each call."""
 
 

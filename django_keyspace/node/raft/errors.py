@@ -4,8 +4,6 @@
 :class:`BrokenInvariant` the core stops, and the process must exit.
 """
 
-from __future__ import annotations
-
 
 class RaftError(Exception):
     """Base of all errors of the core."""

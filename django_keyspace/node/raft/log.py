@@ -19,8 +19,6 @@ batch of work for the driver), not by index and term: an entry can be written, r
 write's completion must not count for the third.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """The core's output: work for the driver, and its status."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import NamedTuple
 

@@ -13,8 +13,6 @@
 An accepted probe counts only if it had entries, or if the peer has the whole log.
 """
 
-from __future__ import annotations
-
 import enum
 from collections import deque
 

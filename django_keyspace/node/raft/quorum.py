@@ -1,7 +1,5 @@
 """The arithmetic of majorities. Pure functions."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Collection, Mapping
 

@@ -6,8 +6,6 @@ Signs only postpone timeouts: a follower's election, and a leader's stepping dow
 slow clock, on which no guarantee depends.
 """
 
-from __future__ import annotations
-
 from .state import State
 
 

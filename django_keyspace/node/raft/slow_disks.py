@@ -7,8 +7,6 @@ only adds to the delay. So the leader looks for evidence that the other voters c
 - If its disk seems stuck, it appends an empty entry as a *probe*, to see whether the others can commit it.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from . import replication

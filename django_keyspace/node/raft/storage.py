@@ -1,7 +1,5 @@
 """The core's interface to the durable log."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple, Protocol
 

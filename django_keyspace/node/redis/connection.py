@@ -4,8 +4,6 @@ A *blocking pop*, such as ``BLPOP``, polls. While it finds nothing, its result i
 again after a pause. The client's later commands stay in the backlog meanwhile.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

@@ -5,8 +5,6 @@ entry carries the commit index a moment later. If none follows, the index is sen
 reads on followers stay fresh.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

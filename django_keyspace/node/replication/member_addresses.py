@@ -1,7 +1,5 @@
 """Names and addresses of the members, and the errors that redirect a client to the leader."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection
 from typing import Final, Protocol

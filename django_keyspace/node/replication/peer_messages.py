@@ -1,7 +1,5 @@
 """Handles frames from other nodes: messages of the consensus core, signs of life, and snapshots."""
 
-from __future__ import annotations
-
 from typing import Any, Final, TypeGuard
 
 from django_keyspace.node.raft import AppendRequest, BadMessage, Message, SnapshotRequest, from_wire

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.node import raft as consensus
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from django_keyspace.node.replication.driver import RaftDriver
     from django_keyspace.store.environment.environment import Environment
 
-_NEEDS_ROUND: Final = object()
+_NEEDS_ROUND = sentinel("_NEEDS_ROUND")
 
 
 class NodeReads(LogReads):

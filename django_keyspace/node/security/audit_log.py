@@ -1,7 +1,5 @@
 """Logs who did what: failed logins, changes of members, and requests to clear a database."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Hashable, Iterable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Reloads secrets and certificates on SIGHUP, and certificates also when their files change."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

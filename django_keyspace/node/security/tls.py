@@ -3,8 +3,6 @@
 The handshake itself is in ``protocol/shared_secret.py``, which clients share.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import ssl

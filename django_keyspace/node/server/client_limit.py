@@ -4,8 +4,6 @@ A node without free file descriptors cannot write: it can neither start a journa
 unsynced writes. So it reserves descriptors for itself, and accepts only as many connections as the rest allow.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import Final
 

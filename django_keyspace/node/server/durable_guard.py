@@ -5,8 +5,6 @@ it names the keys in an *extra* of the write, and the node refuses the write if 
 an extra, so a refused write was never applied.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from django_keyspace.node.server.interfaces import Service

@@ -4,8 +4,6 @@ h11 is too strict for this: it rejects HTTP/1.1 requests without ``Host``, and h
 probes and RPC clients may rely on both.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 

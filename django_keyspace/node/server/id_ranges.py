@@ -7,8 +7,6 @@ sequence is as the reservation has left it. So any other write of the sequence e
 The rest of an ended range is never used. Neither is the id of a lost reply, because the retry gets another one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
@@ -27,7 +25,7 @@ _BUSY_S: Final = 5.0
 _RESERVATIONS_MAX: Final = 3
 """How many reservations a request waits for, before it gets a log entry of its own."""
 
-Propose = Callable[[Call, int, Done, int], None]
+type Propose = Callable[[Call, int, Done, int], None]
 
 
 @dataclass(slots=True)

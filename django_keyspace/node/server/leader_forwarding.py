@@ -4,8 +4,6 @@ All clients share one connection, which keeps their writes in order. Nothing is 
 write, the client gets :class:`UnknownOutcome`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import ssl
@@ -35,7 +33,7 @@ ELECTION_WAIT_S: Final = 3.0
 _NEW_ELECTION_AFTER_S: Final = 30.0
 """A refusal that comes this long after the previous one belongs to another election."""
 
-OnResult = Callable[[list[Any]], None]
+type OnResult = Callable[[list[Any]], None]
 
 
 class Forwarder:

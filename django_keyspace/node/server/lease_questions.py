@@ -3,8 +3,6 @@
 The question is an *extra* of its own, or the argument of the extra that asks for a claim. A malformed one is ignored.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final

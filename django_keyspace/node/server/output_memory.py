@@ -1,7 +1,5 @@
 """A shared memory limit for replies that clients have not read yet."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any, Final

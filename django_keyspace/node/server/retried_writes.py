@@ -7,8 +7,6 @@ A write that may be retried is wrapped in ``once``, with a session and a sequenc
 *records* the result under those, and returns it for any later copy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -26,7 +24,7 @@ from django_keyspace.store.tables.write_transaction import WriteContext
 _STAND_IN: Final = ("delete_many", 0, ())
 """Replaces a large write that was applied just before its retry arrived. The store returns the recorded result for it."""
 _STAND_IN_BYTES: Final = 100
-_WriteId = tuple[bytes, int]
+type _WriteId = tuple[bytes, int]
 """A session and a sequence number."""
 
 

@@ -3,8 +3,6 @@
 A TLS transport hides the output that it has passed to the transport below it, so these functions turn to the socket.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import selectors

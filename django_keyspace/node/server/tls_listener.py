@@ -3,8 +3,6 @@
 asyncio's servers report a connection only after its TLS handshake, so stalled handshakes would escape the connection limit.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

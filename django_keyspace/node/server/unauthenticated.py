@@ -1,7 +1,5 @@
 """Limits unauthenticated connections, so that they cannot exhaust the node's file descriptors."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, Protocol
 

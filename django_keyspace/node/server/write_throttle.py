@@ -7,8 +7,6 @@ While the followers have such a *backlog*, large writes are limited to :data:`BY
 which the allowed speed keeps doubling. After the ramp, there is no limit.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable

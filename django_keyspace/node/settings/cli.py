@@ -5,8 +5,6 @@ Later sources override earlier ones: the defaults in :data:`FLAGS`, ``settings.K
 environment. It has no flag, since any user on the host can read a process's command line.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

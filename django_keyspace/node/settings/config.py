@@ -1,7 +1,5 @@
 """A node's configuration, checked before anything is opened."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Parses the address of a log in etcd, such as ``etcd://10.0.0.1:2379,10.0.0.2:2379/shop``."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from typing import Final

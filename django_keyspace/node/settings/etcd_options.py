@@ -1,7 +1,5 @@
 """Connection options for etcd: certificates, login, timeout and quota."""
 
-from __future__ import annotations
-
 import os
 import ssl
 from collections.abc import Callable

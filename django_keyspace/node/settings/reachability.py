@@ -1,7 +1,5 @@
 """Works out where other hosts reach a node, and warns if they cannot."""
 
-from __future__ import annotations
-
 import logging
 import socket
 from typing import Final

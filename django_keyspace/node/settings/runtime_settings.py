@@ -1,7 +1,5 @@
 """Times and limits of a node's runtime."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Final
 

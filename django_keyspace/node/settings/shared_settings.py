@@ -3,8 +3,6 @@
 A node's status, the printed join command and the manual's list all come from :data:`SHARED`.
 """
 
-from __future__ import annotations
-
 import hashlib
 import importlib.util
 import os

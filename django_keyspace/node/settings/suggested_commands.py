@@ -1,7 +1,5 @@
 """Builds the shell commands that messages suggest to operators. They are complete, and can be pasted as they are."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

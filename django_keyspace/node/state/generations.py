@@ -14,8 +14,6 @@ A node's store is not synced at each commit, so after a power cut it may look so
 generation is built from the last snapshot and the journal.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import re

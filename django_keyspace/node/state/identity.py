@@ -14,8 +14,6 @@ format 1: a name       a standalone node, or one that is not configured for a cl
 =====================  ==============================================================================================
 """
 
-from __future__ import annotations
-
 import json
 import secrets
 from dataclasses import dataclass, field, replace

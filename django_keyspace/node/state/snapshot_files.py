@@ -13,8 +13,6 @@ Each digest also covers the previous one. So sender and receiver can verify the 
 older one and the journal lead to the same state. See :attr:`SnapshotStore.compactable_index`.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 import struct

@@ -7,8 +7,6 @@ it reports success.
 Messages are named tuples of plain values; the links between nodes carry them.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final, NamedTuple
 

@@ -3,8 +3,6 @@
 A function with a Redis command's name implements that command. ``words`` are the command's arguments, beginning with the key.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from math import isinf
@@ -23,7 +21,7 @@ from django_keyspace.store.collections.words import (
     syntax_error,
 )
 
-Words = Sequence[bytes]
+type Words = Sequence[bytes]
 
 
 def _set_field(fields: Collection, field: bytes, value: bytes) -> int:

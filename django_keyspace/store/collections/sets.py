@@ -4,8 +4,6 @@ A function with a Redis command's name implements that command. ``words`` are th
 of a scope add up the command's work, and raise an error at its limits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final

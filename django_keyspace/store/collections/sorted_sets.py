@@ -8,8 +8,6 @@ like the numbers, followed by the member. A member's *rank* is its position in `
 as the bounds of a slice.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Iterable
 from functools import partial
@@ -40,13 +38,13 @@ _SCORE_BYTES: Final = _DOUBLE.size
 _SIGN: Final = 1 << 63
 _ALL_BITS: Final = (1 << 64) - 1
 _ADD_OPTIONS: Final = frozenset({b"nx", b"xx", b"gt", b"lt", b"ch", b"incr"})
-_Aggregate = Callable[[float, float], float]
+type _Aggregate = Callable[[float, float], float]
 _AGGREGATES: Final[dict[bytes, _Aggregate]] = {b"sum": add, b"min": min, b"max": max}
 _REBUILD_RATIO: Final = 2
 """Removing this many members takes longer than indexing one again."""
 _RUN_ITEMS: Final = 50_000
 
-Span = tuple[int, int]
+type Span = tuple[int, int]
 """Ranks, as the bounds of a slice."""
 
 
@@ -172,7 +170,7 @@ def _span_by_lex(scope: Scope, key: bytes, low: bytes, high: bytes) -> Span:
     return start, max(start, rank(high, b"["))
 
 
-_Finder = Callable[[Scope, bytes, bytes, bytes], Span]
+type _Finder = Callable[[Scope, bytes, bytes, bytes], Span]
 _FINDERS: Final[dict[bytes, _Finder]] = {b"byscore": _span_by_score, b"bylex": _span_by_lex}
 
 

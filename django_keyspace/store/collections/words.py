@@ -3,8 +3,6 @@
 Errors are :class:`CommandError`, with Redis' text.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from decimal import Decimal

@@ -4,8 +4,6 @@ Callers take no lock, so they can be interrupted, or reentered from a signal han
 one. If several threads start at once, all but one exit.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

@@ -11,8 +11,6 @@ A query whose state has ended starts again. A thread checks the first two rules,
 code, or its client may be gone.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Callable

@@ -4,8 +4,6 @@ This package's reads take microseconds. But a process that is paused during a re
 keeps its transaction open until it resumes.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from typing import Final

@@ -9,8 +9,6 @@ shutting thread sets the flag and then checks for registrations. So at least one
 The shutting thread itself may pass, because a signal handler or destructor in it finishes before the thread continues.
 """
 
-from __future__ import annotations
-
 import _thread
 import sys
 import threading

@@ -8,22 +8,18 @@ LMDB has a second semaphore, which a reader holds for a microsecond while it cla
 would have to take the guard, and a paused reader would then block the others.
 """
 
-from __future__ import annotations
-
 import string
 import struct
 import time
 from collections.abc import Callable
 from functools import lru_cache
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import lmdb
 
 from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.exceptions import LockTimeout
 from django_keyspace.store.clock import steady_s
-
-T = TypeVar("T")
 
 _HEADER: Final = struct.Struct("@IINIQ")
 """The start of ``lock.mdb`` in LMDB 1.0: magic, format, last transaction, number of slots, id of the semaphores."""
@@ -112,7 +108,7 @@ class WriterSemaphore:
         vars(guarded).update(cache_info=cached.cache_info, cache_clear=clear)
         return guarded
 
-    def _wait_for(self, call: Callable[[], T]) -> T:
+    def _wait_for[T](self, call: Callable[[], T]) -> T:
         """Retry a function from ``when_free`` until the guard and the semaphore are free.
 
         That function raises BlockingIOError or PermissionError while another process has the guard. It raises KeyError if it has

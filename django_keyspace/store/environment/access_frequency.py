@@ -20,8 +20,6 @@ mapped, and it is replaced instead of resized: the system kills a process that t
 block.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math
@@ -105,7 +103,7 @@ _STATISTICS: Final = struct.Struct(f"={_TICK_TIMES + _TICK_TIMES_MAX}Q")
 
 UNKNOWN: Final = -(2**31)
 """The score of every key while there is no table."""
-Scores = tuple[Any, int]
+type Scores = tuple[Any, int]
 """The table as a sequence of numbers, and the mask for the hash of a key. The last number is the highest score to be raised."""
 
 

@@ -8,8 +8,6 @@ The unnamed database of the environment holds the meta record (format, revision,
 are not evictable, next to LMDB's own entries for the named ones: its page is written by every commit anyway.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

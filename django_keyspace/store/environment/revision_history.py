@@ -4,8 +4,6 @@ Records carry a revision but no time of writing. A client that repeats a failed 
 the failure, and so spares the records that were written later.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from typing import Final
 

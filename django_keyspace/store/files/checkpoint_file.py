@@ -6,8 +6,6 @@ A writer locks the file while it compares and replaces the record. A signal hand
 and cannot wait for that lock. So it closes the outer call's file, which releases the lock, and the outer call starts over.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 import time

@@ -4,8 +4,6 @@ It goes by the store's id in the state file, which stays the same when the data 
 one. A process that starts after the deletion cannot know of it.
 """
 
-from __future__ import annotations
-
 import os
 
 from django_keyspace.exceptions import DamagedStore

@@ -5,8 +5,6 @@ sync succeeds without them. They are still in the page cache for a while. So the
 place, and only a sync after that says anything about the disk.
 """
 
-from __future__ import annotations
-
 import os
 from typing import Final
 

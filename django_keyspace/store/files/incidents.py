@@ -4,8 +4,6 @@ A process's own counters would not do, because each scrape may reach another wor
 It is then overwritten in place, so counting needs no room on a full disk.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 from typing import Final, Literal

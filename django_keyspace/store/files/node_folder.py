@@ -4,8 +4,6 @@ A node keeps its records in a subfolder. A store beside that would look like the
 A write that goes straight to the node's store would not revoke the read leases of its clients.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -4,8 +4,6 @@ The kernel accepts writes much faster than a disk does. If a gigabyte of them is
 disk waits behind it for seconds. In a cluster, each write waits for such a sync, that of the journal.
 """
 
-from __future__ import annotations
-
 import os
 from typing import Final
 

@@ -12,8 +12,6 @@ A file may be shorter than its last page number says. LMDB never writes a page t
 transaction, so only a page that the trees use has to be there.
 """
 
-from __future__ import annotations
-
 import math
 import mmap
 import os
@@ -36,7 +34,7 @@ ROOTS_BYTES: Final = _META.size
 _DATABASE = struct.Struct("=IHH8x8x8x8xQ")
 """Page size (in the free list's record only), flags, depth, root."""
 _NODE = struct.Struct("=IHH")
-Node = tuple[bytes, int, int, int]
+type Node = tuple[bytes, int, int, int]
 """A key, and the flags, position and size of its value. In a branch page, size and flags hold the number of a child."""
 _NUMBER = struct.Struct("=Q")
 _NO_PAGE: Final = 2**64 - 1

@@ -5,8 +5,6 @@ so a reader notices a concurrent write and retries. Readers get the applied inde
 transactions. This file adds what only the node knows: when it last heard from its leader, and its log clock.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Recognizes a folder in which a restore is running, or was interrupted."""
 
-from __future__ import annotations
-
 import os
 from typing import Final
 

@@ -15,7 +15,7 @@ import re
 from collections.abc import Callable, Iterable, Iterator
 from functools import lru_cache
 from itertools import dropwhile, islice
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from django_keyspace.exceptions import InvalidArgument, NotSupported
 from django_keyspace.operations import KEY_BYTES_MAX
@@ -25,7 +25,6 @@ from django_keyspace.store.records.record import deadline_of
 if TYPE_CHECKING:
     from django_keyspace.store.environment.environment import Environment
 
-T = TypeVar("T")
 
 SLICE_ROWS: Final = 4000
 """A slice examines at most this many keys, plus the rest of its last chunk."""
@@ -40,7 +39,7 @@ _WORD_BITS: Final = 64
 _LITERAL: Final = frozenset("_-:/ ,=@#%&~!<>;'\"`")
 _ESCAPABLE: Final = frozenset(".+*?()|[]{}^$\\") | _LITERAL
 
-Slice = tuple[list[T], bytes | None]
+type Slice[T] = tuple[list[T], bytes | None]
 """The matches, and the last key examined, after which the next slice begins. None at the end."""
 
 

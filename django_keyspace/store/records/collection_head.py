@@ -8,8 +8,6 @@ The payload of the record, little-endian::
 The fields before the roots are the *head*.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Final
 

@@ -4,8 +4,6 @@ Only a prefix that begins with ``RESERVED_PREFIX`` reaches those, or a read ``wi
 write are replicated state, so the reads in an entry that earlier releases apply must still list them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import chain, islice, takewhile
 from typing import Any, Final

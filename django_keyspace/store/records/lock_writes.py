@@ -1,7 +1,5 @@
 """Recognizes the writes of ``backend/locks.py``. On a node, they pass other writes that wait for read leases."""
 
-from __future__ import annotations
-
 from django_keyspace.operations import Call, unwrap_once
 from django_keyspace.store.records.record import Flag, ValueType
 

@@ -1,7 +1,5 @@
 """Converts between records and the plain bytes that clients of other servers send and read."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -15,8 +15,6 @@ Little-endian, no padding. The store reads the header, and payloads of native ty
 never decodes, decompresses or unpickles other payloads; ``backend/values/codec.py`` does that.
 """
 
-from __future__ import annotations
-
 import struct
 from enum import IntEnum, IntFlag
 from typing import Any, Final

@@ -18,8 +18,6 @@ record         the ordinary record, without revision and deadline
 ======  =====  ========================================================
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Sequence
 from hashlib import blake2b

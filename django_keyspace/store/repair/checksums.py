@@ -5,8 +5,6 @@ large value, whose record is a *stub*. These rows lie under an *address*, and an
 The *catalogue* is LMDB's unnamed database, which has an entry for the tree of each table.
 """
 
-from __future__ import annotations
-
 import struct
 from collections import Counter
 from collections.abc import Iterator

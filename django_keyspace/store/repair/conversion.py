@@ -5,8 +5,6 @@ are not, and 0.9 allows only shorter keys. LMDB's unnamed *main* database lists 
 records, whose keys begin with a zero byte.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os
@@ -33,7 +31,7 @@ _ROW_BYTES: Final = 16
 _NAME_BYTES: Final = 3
 """What precedes a key in the first of its two entries in the expiry overlay."""
 
-Row = tuple[bytes, bytes]
+type Row = tuple[bytes, bytes]
 
 
 def convert_if_foreign(folder: Folder) -> None:

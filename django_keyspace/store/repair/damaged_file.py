@@ -9,8 +9,6 @@ checksum does not cover its key, so an intact value may still be another key's: 
 was reused, and a torn leaf can join one version's key to another version's value.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import struct
@@ -38,9 +36,9 @@ from django_keyspace.store.files.page_check import (
 )
 from django_keyspace.store.records.record import META_KEY
 
-Row = tuple[bytes, bytes | None]
+type Row = tuple[bytes, bytes | None]
 """A key and its value; None if the value cannot be read."""
-KeyRange = tuple[bytes, bytes]
+type KeyRange = tuple[bytes, bytes]
 """The first key, and the key after the last."""
 ALL_KEYS: Final[KeyRange] = (b"", b"\xff" * 2048)
 _ENTRIES: Final = struct.Struct("=32xQ8x")

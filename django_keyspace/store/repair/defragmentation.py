@@ -30,7 +30,7 @@ from django_keyspace.store.writes.apply import apply
 if TYPE_CHECKING:
     from django_keyspace.store.tables.write_transaction import WriteContext
 
-Work = Callable[["WriteContext"], object]
+type Work = Callable[["WriteContext"], object]
 
 _MOVABLE_PAGES: Final = (2, 2, 8, 8, 32, 32, 128, 512)
 """The longest rows that each attempt for a write moves. They need adjacent pages too, which the attempts before have freed."""

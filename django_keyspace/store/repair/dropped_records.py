@@ -3,8 +3,6 @@
 ``environment/recovery.py`` explains the cutoff and the progress record, and hides the dropped records meanwhile.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from django_keyspace.store.environment.recovery import PROGRESS, PROGRESS_KEY, evictable_counts, is_dropped

@@ -5,8 +5,6 @@ first item is the length of its overflow value, or 0 if it fits into a leaf. So 
 ``FIXED`` is the largest, and stands for pages that cannot be moved in that way.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 
@@ -20,9 +18,9 @@ from django_keyspace.store.files.page_check import (
     LmdbFile,
 )
 
-Row = tuple[int, bytes, bytes]
+type Row = tuple[int, bytes, bytes]
 """The number of adjacent pages that writing a row takes, the name of its table, and its key."""
-Note = Callable[[int, int, Row], None]
+type Note = Callable[[int, int, Row], None]
 """Takes the first of some adjacent pages, their number, and the row that has to be rewritten to move them."""
 FIXED: Final[Row] = (2**63, b"", b"")
 """Stands for the row of LMDB's own pages, which cannot be moved."""

@@ -8,8 +8,6 @@ A file is *synced* if it is known to hold one whole commit, because the store wa
 cut may have left *stale* pages of earlier commits, or *torn* pages with sectors of different commits.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os
@@ -60,7 +58,7 @@ _SKIPPED_BLOCKS: Final = 1000
 _MAP_FACTOR: Final = 3
 """The map of the new store is at least this many times as large as the old data file."""
 
-SalvagedRecord = tuple[int, bytes, bytes]
+type SalvagedRecord = tuple[int, bytes, bytes]
 """Database, key and record."""
 
 

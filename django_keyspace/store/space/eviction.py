@@ -35,9 +35,9 @@ from django_keyspace.store.tables.pieces import size_of
 if TYPE_CHECKING:
     from django_keyspace.store.tables.write_transaction import WriteContext
 
-Address = tuple[int, bytes]
-IsSpared = Callable[[int, bytes], bool]
-Worth = tuple[int, int, int, int]
+type Address = tuple[int, bytes]
+type IsSpared = Callable[[int, bytes], bool]
+type Worth = tuple[int, int, int, int]
 """Tier, value per byte (from the record's score), revision relative to the store's, and size in bytes.
 
 It is a plain tuple, because one is made for each record that the hand visits. The next constants are positions in it.

@@ -4,8 +4,6 @@ Each value in pieces and each large collection has an id, and an *owner row* in 
 maps it to the key.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 from random import Random

@@ -1,14 +1,10 @@
 """What the figures for operators need of a store. ``BaseStore`` and ``WritableStore`` explain the members."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from django_keyspace.store.environment.environment import Environment
 from django_keyspace.store.options import StoreOptions
-
-T = TypeVar("T")
 
 
 class ReadableStore(Protocol):
@@ -17,7 +13,7 @@ class ReadableStore(Protocol):
     path: str
     options: StoreOptions
 
-    def read_transaction(self, what: str, do: Callable[[Any, Environment], T]) -> T:
+    def read_transaction[T](self, what: str, do: Callable[[Any, Environment], T]) -> T:
         """Call a function in a read transaction."""
 
     def read_ahead(self) -> None:

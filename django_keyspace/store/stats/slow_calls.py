@@ -4,8 +4,6 @@ The calls go into a small file beside the data, one JSON object per line, which 
 written only after a slow call, and is rotated when it is full. Nothing else depends on it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

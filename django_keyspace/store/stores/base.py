@@ -6,14 +6,12 @@ No user code runs inside a transaction, and no transaction is handed to user cod
 ``try``, and again in ``except BaseException``. Every cleanup step is safe to repeat.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from threading import get_ident
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import lmdb
 
@@ -41,7 +39,6 @@ logger = logging.getLogger("django_keyspace.store")
 
 ATTEMPTS_MAX: Final = 40
 """The most attempts that a read or write makes after transient errors."""
-T = TypeVar("T")
 REFRESH_INTERVAL_MS: Final = 2000
 
 
@@ -182,7 +179,7 @@ class BaseStore:
         finally:
             self.gate.leave(outer)
 
-    def read_transaction(self, what: str, do: Callable[[Any, Environment], T]) -> T:
+    def read_transaction[T](self, what: str, do: Callable[[Any, Environment], T]) -> T:
         """Call a function in a read transaction, and retry after transient errors.
 
         Arguments:
@@ -218,7 +215,7 @@ class BaseStore:
                 self._recover(error)
         raise StorageError(f"The store {self.path} could not be read in {ATTEMPTS_MAX} attempts. See the log for why.")
 
-    def read_if_open(self, what: str, do: Callable[[Any, Environment], T]) -> T | None:
+    def read_if_open[T](self, what: str, do: Callable[[Any, Environment], T]) -> T | None:
         """Like :meth:`read_transaction`, but return None instead of opening a closed store. The upkeep reads in this way."""
         with self._inside(what) as environment:
             if environment is None:

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from django_keyspace.store.environment.locking import WriterLock
     from django_keyspace.store.stores.standalone import Store
 
-WriteMany = Callable[[Sequence[Call]], list[Any]]
+type WriteMany = Callable[[Sequence[Call]], list[Any]]
 
 
 class Orderer(Protocol):

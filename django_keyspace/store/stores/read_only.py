@@ -4,8 +4,6 @@ Only slots in LMDB's reader table are written. Each read checks the meta record 
 applied index and whether the store was replaced.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from threading import get_ident
 from typing import Any, Final

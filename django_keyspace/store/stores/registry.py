@@ -4,8 +4,6 @@ LMDB forbids opening a file twice in one process, and Django creates a backend o
 stores from this registry. Folders are identified by device and inode, not by the spelling of their path.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import threading

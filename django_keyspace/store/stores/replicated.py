@@ -8,8 +8,6 @@ The leader decides beforehand, without writing: :meth:`ReplicatedStore.plan` say
 :meth:`ReplicatedStore.due` what upkeep to log.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 from itertools import count

@@ -7,14 +7,12 @@ enters through :meth:`Store.make_write`, and usually takes the fast path :meth:`
 The rules for interrupts (``base.py``) and reentrant writes (``writable.py``) apply here too.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Callable, Iterator, Sequence
 from threading import get_ident
 from time import monotonic, time_ns
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import lmdb
 
@@ -70,7 +68,6 @@ from django_keyspace.store.tables.write_transaction import WriteContext
 from django_keyspace.store.writes.apply import WRITES, apply
 from django_keyspace.store.writes.capacity import COMMIT_FIRST, grows, written_keys
 
-T = TypeVar("T")
 _FORK_WAIT_S: Final = 0.1
 _STEP_DIVISOR: Final = 16
 UPKEEP_STEP_S = 0.02
@@ -539,7 +536,7 @@ class Store(WritableStore):
                 self.counters.writes += len(calls) if self.counters.commits != commits else 0
                 return results
 
-    def _in_transaction(self, environment: Environment, work: Callable[..., T], *arguments: Any) -> T:
+    def _in_transaction[T](self, environment: Environment, work: Callable[..., T], *arguments: Any) -> T:
         """Call ``work(context, *arguments)`` in a write transaction, and commit. For use within :meth:`_write`.
 
         The meta record gives the transaction its revision and log time. Its format differs from ``META_FORMAT`` while a recovery
@@ -883,7 +880,7 @@ class Store(WritableStore):
         progress: bytes | None = self.read_transaction("recovery", lambda txn, _: txn.get(PROGRESS_KEY))
         return progress
 
-    def _run_upkeep_step(self, work: Callable[..., T], *arguments: Any) -> T:
+    def _run_upkeep_step[T](self, work: Callable[..., T], *arguments: Any) -> T:
         """Call ``work(context, *arguments)`` in a write transaction that is out of time after :data:`UPKEEP_STEP_S`."""
 
         def run_with_time_limit(context: WriteContext) -> T:

@@ -7,14 +7,12 @@ thread. The inner write aborts the outer transaction, commits its own, and retur
 starts over, which is safe because operations depend only on the stored data.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from functools import partial
 from threading import get_ident
 from time import monotonic
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import lmdb
 
@@ -49,12 +47,11 @@ from django_keyspace.store.tables.write_transaction import WriteContext
 from django_keyspace.store.writes.capacity import Admission
 from django_keyspace.store.writes.non_evictable_commits import NonEvictableCommits
 
-T = TypeVar("T")
 _SYNCS_AHEAD_MAX: Final = 4
 _SHORT_SYNC_S: Final = 0.1
 _ATTEMPTS: Final = range(ATTEMPTS_MAX)
-_NOT_DONE: Final[Any] = object()
-_SYNC_FIRST: Final[Any] = object()
+_NOT_DONE: Final[Any] = sentinel("_NOT_DONE")
+_SYNC_FIRST: Final[Any] = sentinel("_SYNC_FIRST")
 
 
 def _keep_lock() -> None:
@@ -175,7 +172,7 @@ class WritableStore(BaseStore):
 
     # --- writing
 
-    def _write(self, run: Callable[[Environment], T], wait_s: float, held: WriterLock | None = None) -> T:
+    def _write[T](self, run: Callable[[Environment], T], wait_s: float, held: WriterLock | None = None) -> T:
         """The write loop: lock, enter the gate, run, clean up, and retry after a transient error.
 
         The lock is acquired in one of three ways. The caller may hold it already, across several writes. A reentrant call takes

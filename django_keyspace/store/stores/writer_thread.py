@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("django_keyspace.store")
 
-Done = Callable[[list[Any]], None]
+type Done = Callable[[list[Any]], None]
 """Receives the result or the error of each operation. Called in the writer thread."""
 
 GROUP_CALLS_MAX: Final = 1000
@@ -32,7 +32,7 @@ GROUP_CALLS_MAX: Final = 1000
 GROUP_BYTES_MAX: Final = 8 * 2**20
 """A group is closed once it has at least this many bytes."""
 
-_Submission = tuple[Sequence[Call], Done]
+type _Submission = tuple[Sequence[Call], Done]
 
 
 class WriterThread(BackgroundThread):

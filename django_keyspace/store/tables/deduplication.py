@@ -114,7 +114,7 @@ class Session:
         return session
 
 
-Sessions = dict[bytes, Session]
+type Sessions = dict[bytes, Session]
 """A process's cache of sessions between transactions."""
 
 

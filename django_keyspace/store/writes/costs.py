@@ -26,7 +26,7 @@ from dataclasses import dataclass
 from itertools import repeat
 from math import inf
 from time import thread_time_ns
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from django_keyspace.exceptions import KeyspaceError, ValueTooLarge
 from django_keyspace.operations import BLOCKS, BY_KEY, OPERATIONS, Call, named_keys, presence_of, unwrap_once
@@ -46,7 +46,6 @@ if TYPE_CHECKING:
     from django_keyspace.store.space.eviction import Address
     from django_keyspace.store.tables.write_transaction import WriteContext
 
-T = TypeVar("T")
 
 WORK_US_MAX: Final = 10_000_000
 """The limit for the time that one call spends on stored data, besides its longest operation."""
@@ -67,7 +66,7 @@ _EXPIRY_BYTES: Final = 1024
 """Counted for the index pages that removing one key's expiry changes."""
 _SCORE_BYTES: Final = 20
 
-_Size = tuple[int, int, int]
+type _Size = tuple[int, int, int]
 """The bytes of a record; and for a collection, the bytes and the number of its members."""
 _MISSING: Final[_Size] = (0, 0, 0)
 
@@ -180,7 +179,7 @@ class Estimate:
         elif OPERATIONS[name].bounds.reads == "database":
             self._add_scan(call, txn, store)
 
-    def _until_refused(self, parts: Iterable[T]) -> Iterable[T]:
+    def _until_refused[T](self, parts: Iterable[T]) -> Iterable[T]:
         for part in parts:
             if self._limit_bytes != NO_LIMIT and self._exceeds_limit():
                 return
@@ -195,7 +194,7 @@ class Estimate:
             self.work_us += time_us - _OPERATION_US
             self._longest_us = max(self._longest_us, time_us - _OPERATION_US)
 
-    def _rehearse(self, name: str, bound_us: int, run: Callable[[int], T], txn: Any, store: Environment) -> T | None:
+    def _rehearse[T](self, name: str, bound_us: int, run: Callable[[int], T], txn: Any, store: Environment) -> T | None:
         """Rehearse an operation if there is time left or a spot check is due, and count its time either way.
 
         An upper bound is far too high for a short range of a large collection. So when the time for rehearsals is used

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 STORED_KEY_BYTES_MAX: Final[int] = KEY_BYTES_MAX if LMDB_ENGINE else 500
 """The longest key that a store on this system can hold. The store's indexes put up to 11 bytes in front of it."""
 
-_Write = Callable[..., Any]
+type _Write = Callable[..., Any]
 
 
 def with_key_limit(writes: Mapping[str, _Write]) -> dict[str, _Write]:

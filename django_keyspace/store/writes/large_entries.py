@@ -27,7 +27,7 @@ ENTRY_BYTES_MIN: Final = 128 * 2**20
 """An entry is too large if it copies more than this, and more than twice the reply limit."""
 PART_BYTES: Final = 16 * 2**20
 
-Failures = dict[int, tuple[KeyspaceError, bool]]
+type Failures = dict[int, tuple[KeyspaceError, bool]]
 """The atomic blocks that are known to fail, by the identity of their calls: the error, and whether they wrote before it."""
 
 

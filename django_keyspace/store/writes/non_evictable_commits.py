@@ -1,7 +1,5 @@
 """Counts the commits that write or delete non-evictable records, so that their writers know when to sync."""
 
-from __future__ import annotations
-
 from threading import get_ident
 
 

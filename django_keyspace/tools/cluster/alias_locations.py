@@ -1,7 +1,5 @@
 """Gives each alias of a site its own database on a node, and finds aliases whose keys would meet in one."""
 
-from __future__ import annotations
-
 import os
 import shlex
 from collections.abc import Container, Mapping

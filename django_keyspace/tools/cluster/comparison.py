@@ -5,8 +5,6 @@ After each deletion, a member adds the next slice of its store to a digest. It r
 whole store. ``node/state/comparisons.py`` has the members' part.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -38,7 +36,7 @@ REPAIR: Final = (
     'Nothing was repaired, and the majority can be wrong. See "Members with different data" in docs/operate/trouble.md.'
 )
 
-StartProgress = Callable[[int], Progress]
+type StartProgress = Callable[[int], Progress]
 """Returns the progress line for a number of rows."""
 
 

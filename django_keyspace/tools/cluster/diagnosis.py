@@ -6,8 +6,6 @@ node's reply, its *status*, or the error of asking for it. ``Answer.facts`` is t
 answered.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 The exit codes follow Nagios and Icinga.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import IntEnum
 from typing import Any, Final, NamedTuple

@@ -4,8 +4,6 @@ The results are :class:`Answers`. Their ``freshest`` is the status with the most
 one.
 """
 
-from __future__ import annotations
-
 import os
 from argparse import ArgumentParser
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Finds out whether a single node keeps the writes of a durable alias, or one with ``commit``, through a power cut."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from django_keyspace.backend.config.options import Config

@@ -1,7 +1,5 @@
 """Gathers reports from all nodes of a group."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final
 

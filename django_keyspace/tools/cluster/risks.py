@@ -3,8 +3,6 @@
 Open connections and loaded files hide such faults from the leader, so this module compares the answers of all nodes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from itertools import combinations

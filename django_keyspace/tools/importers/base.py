@@ -1,7 +1,5 @@
 """The parts that all sources of ``keyspace_import`` have in common."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from collections.abc import Callable, Generator, Iterable, Iterator

@@ -3,8 +3,6 @@
 The bytes may be a visitor's upload, of which a few hundred kilobytes can expand to gigabytes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import logging

@@ -4,8 +4,6 @@ Kyoto Tycoon lists its keys over HTTP (``/rpc/match_prefix``, tab-separated) and
 protocol, on the same port. Tokyo Tyrant has a binary protocol only. All numbers are big-endian.
 """
 
-from __future__ import annotations
-
 import base64
 import http.client
 import quopri

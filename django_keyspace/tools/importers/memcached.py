@@ -1,7 +1,5 @@
 """Read a memcached for ``keyspace_import``, by its text protocol."""
 
-from __future__ import annotations
-
 import base64
 import logging
 import re

@@ -6,8 +6,6 @@ keys that are no cache's. A *route* is a pair of the importer that writes a row,
 it.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter, defaultdict
 from collections.abc import Generator, Iterable, Iterator

@@ -4,8 +4,6 @@ A source yields pages of records, each with a mark; given a mark, it resumes aft
 converted to milliseconds since the epoch.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Generator, Iterator, Sequence
 from functools import partial

@@ -7,8 +7,6 @@ Even a trusted source holds what visitors have typed or uploaded. memcached's fl
 no flags, so a pickle that could also be text needs a second permission.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import zlib

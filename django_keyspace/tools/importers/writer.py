@@ -4,8 +4,6 @@ A *row* is a record of the source. The row of a collection has no value, but *wo
 would add its members, such as each field of a hash followed by its value.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 import re

@@ -1,7 +1,5 @@
 """Writes the files that a command's flags name."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -4,8 +4,6 @@ Anyone who can write a key controls what a table shows. So every cell is plain t
 bidirectional marks are shown, not interpreted.
 """
 
-from __future__ import annotations
-
 import csv
 import io
 import unicodedata

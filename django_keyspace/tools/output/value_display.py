@@ -3,8 +3,6 @@
 Without a site's settings nothing is unpickled, because signatures cannot be verified.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import math
@@ -33,7 +31,7 @@ from django_keyspace.store.records.record import (
 )
 from django_keyspace.tools.output.tables import counted, duration, plain, size
 
-NOT_READ: Final = object()
+NOT_READ = sentinel("NOT_READ")
 """Stands for a value that must not or cannot be decoded here."""
 INVALIDATED: Final = "invalidated"
 """The kind of a tagged value that the site reads as a miss."""

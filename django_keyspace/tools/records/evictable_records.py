@@ -3,8 +3,6 @@
 A record keeps its flag when its alias's settings change, until the alias writes it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from time import monotonic
 from typing import Final, NamedTuple

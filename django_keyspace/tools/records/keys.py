@@ -1,7 +1,5 @@
 """Keys and values as a command's user names them: the site's own with ``--alias``, stored ones with ``--location``."""
 
-from __future__ import annotations
-
 import os
 from argparse import ArgumentParser
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -5,8 +5,6 @@ A signature is *outdated* if it was made with a key in ``SECRET_KEY_FALLBACKS``.
 its own signature.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Writes a consistent backup of a folder, a node or a cluster in use."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Iterator

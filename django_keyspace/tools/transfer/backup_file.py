@@ -5,8 +5,6 @@ modified file is always detected. The header names no node, address or cluster. 
 read like a backup, but has no description.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from bisect import bisect_right

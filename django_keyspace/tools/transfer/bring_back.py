@@ -3,8 +3,6 @@
 Those end by being deleted. Restoring them would log a visitor in again, or repeat a job that has finished.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field
 from typing import Final

@@ -5,8 +5,6 @@ and values. A *portion* is the words that one operation reads or writes. As in R
 cursor ``b"0"``, and ends when that cursor is returned.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterable, Iterator, Sequence
@@ -28,7 +26,7 @@ from django_keyspace.store.records.record import (
 from django_keyspace.store.records.tag_records import RESERVED_PREFIX
 from django_keyspace.tools.transfer.record_pages import BATCH_BYTES_MAX, Database, damage_warning
 
-Words = Sequence[bytes]
+type Words = Sequence[bytes]
 _PORTION_WORDS: Final = 2000
 _TEMPORARY_PREFIX: Final = RESERVED_PREFIX + b"partial:"
 _TEMPORARY_MS: Final = 600_000

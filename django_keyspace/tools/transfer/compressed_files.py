@@ -1,7 +1,5 @@
 """Recognizes a backup or a dump that an operator has compressed."""
 
-from __future__ import annotations
-
 from typing import Final
 
 COMPRESSED_STARTS: Final = (b"\x1f\x8b", b"BZh", b"\xfd7zXZ", b"PK\x03\x04", b"\x5d\0\0", b"\x28\xb5\x2f\xfd")

@@ -4,8 +4,6 @@ A source or target *names* a database if it is an alias, or a URL with a databas
 whole store. A *merge* copies into a store without deleting the records that only the target has.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ With ``--keep-existing``, the target is in use. A key that an earlier run has pa
 been deleted there: the session of a user who has logged out, for example. A resumed copy must not bring it back.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Makes the records non-evictable that a copy or a restore writes into a durable alias."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 

@@ -8,8 +8,6 @@ Objects of another alias or ``model_prefix`` never stop a dump, since several si
 But their model may have moved without them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

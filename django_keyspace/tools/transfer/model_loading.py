@@ -1,7 +1,5 @@
 """Load dumps of key-value models: read their objects, and store them in blocks."""
 
-from __future__ import annotations
-
 import codecs
 import contextlib
 import io

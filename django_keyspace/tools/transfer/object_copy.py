@@ -10,8 +10,6 @@ Such an object waits until the target's indexes are marked for rebuilding. An in
 orphans, which the next one drops.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Protects an earlier backup or dump from that of a new store. After a loss, it may be the only copy of the data."""
 
-from __future__ import annotations
-
 from typing import Final
 
 NEW: Final = ".new"

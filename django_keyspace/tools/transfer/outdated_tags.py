@@ -3,8 +3,6 @@
 Such commands write raw records, so they cannot name the objects' tags, and invalidate all.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 

@@ -7,8 +7,6 @@ Either side may have changed since the interruption. So a resumed copy starts at
 the target lacks or has differently. See ``copy_progress.py`` for the exception that ``--keep-existing`` makes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import asdict, dataclass, field
 from typing import Final, NamedTuple

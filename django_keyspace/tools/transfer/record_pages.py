@@ -5,8 +5,6 @@ is a key with its record. A *call* is a tuple of an operation's name and argumen
 ``docs/internals/operations.md``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from hashlib import blake2b
@@ -32,8 +30,8 @@ from django_keyspace.tools.output.tables import counted, plain
 BATCH_BYTES_MAX: Final = 1024 * 1024
 _OVERLAID: Final = int(Flag.OVERLAID)
 
-Advance = Callable[[int], None]
-Execute = Callable[..., Any]
+type Advance = Callable[[int], None]
+type Execute = Callable[..., Any]
 """Runs an operation: ``execute(name, *arguments)``."""
 
 

@@ -4,8 +4,6 @@ Only the differences are written, as ordinary writes. So the site keeps working,
 caches notice each change. Nothing is saved between runs: after an interruption, the next run finds the remaining differences.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from heapq import merge

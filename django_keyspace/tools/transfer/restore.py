@@ -4,8 +4,6 @@ In all functions, ``path`` is the backup file, ``data`` is the new folder, and `
 each chunk. Each model's sequence skips ``skip_ids`` automatic ids, which may have been handed out after the backup.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterable, Iterator

@@ -3,8 +3,6 @@
 The staging subfolder is created first and removed last. It marks the other files as those of a restore.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Files in which long commands save their progress."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

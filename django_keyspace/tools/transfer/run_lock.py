@@ -1,7 +1,5 @@
 """A lock file that refuses a second run of a command. The system releases it if the first is killed."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

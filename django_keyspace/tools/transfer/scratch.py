@@ -1,7 +1,5 @@
 """The temporary folders in which a restore unpacks a backup, or tries it out."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -1,7 +1,5 @@
 """Counts the records of a backup that no restore writes, so that its report can give the true reasons."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from django_keyspace.exceptions import DamagedStore

@@ -1,7 +1,5 @@
 """A bar for tables. SVG, since the content security policy allows no inline styles."""
 
-from __future__ import annotations
-
 from django import template
 from django.utils.html import format_html
 from django.utils.safestring import SafeString

@@ -1,7 +1,5 @@
 """Parsing of locations and options, and the errors for invalid ones."""
 
-from __future__ import annotations
-
 import datetime
 from datetime import timedelta
 from pathlib import Path

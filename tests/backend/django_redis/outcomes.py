@@ -1,7 +1,5 @@
 """Makes the results and errors of two backends comparable."""
 
-from __future__ import annotations
-
 import inspect
 
 import redis

@@ -1,7 +1,5 @@
 """What the comparison with django-redis cannot show: threads, waiting, subclasses, a full store."""
 
-from __future__ import annotations
-
 import os
 import pickle
 import subprocess

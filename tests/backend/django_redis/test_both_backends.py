@@ -1,7 +1,5 @@
 """A subclass of this backend and another one passes ``isinstance`` tests, and uses only the store."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The ``redis.Redis`` that ``DjangoRedisCache`` hands out."""
 
-from __future__ import annotations
-
 import pickle
 import sys
 import time

@@ -1,7 +1,5 @@
 """An example for each rule of Redis's commands, so that the quick tests need no Redis. A real one confirms the answers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -3,8 +3,6 @@
 KEYSPACE_SWITCH_SEEDS=200 runs more seeds.
 """
 
-from __future__ import annotations
-
 import inspect
 import os
 import time

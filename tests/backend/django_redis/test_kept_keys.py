@@ -1,7 +1,5 @@
 """The keys of Redis clients are not evicted, and ``clear()`` deletes exactly those."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Any

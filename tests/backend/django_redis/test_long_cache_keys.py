@@ -1,7 +1,5 @@
 """``DjangoRedisCache`` takes keys beyond the store's limit. ``test_differential.py`` compares more calls with django-redis."""
 
-from __future__ import annotations
-
 import pytest
 from django_redis.cache import RedisCache
 

@@ -1,7 +1,5 @@
 """Redis commands take keys beyond the store's limit, in the process and on a node's port."""
 
-from __future__ import annotations
-
 from hashlib import sha256
 
 import pytest

@@ -1,7 +1,5 @@
 """An example for each rule of django-redis's methods, so that the quick tests need no Redis. A real one confirms the answers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from typing import Any

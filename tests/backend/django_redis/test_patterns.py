@@ -1,7 +1,5 @@
 """The patterns of ``keys``, ``iter_keys`` and ``delete_pattern``. django-redis on a real Redis is the reference."""
 
-from __future__ import annotations
-
 import fnmatch
 from itertools import product
 from random import Random

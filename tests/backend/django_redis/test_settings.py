@@ -1,7 +1,5 @@
 """Options from django-redis and from a CACHE_URL, and typed access."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

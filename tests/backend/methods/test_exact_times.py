@@ -1,7 +1,5 @@
 """Timeouts to the millisecond, on a clock that stands still. The contract has to allow for the time that a test takes."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """An async call reads and decodes a large collection outside of the event loop's thread."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from pathlib import Path

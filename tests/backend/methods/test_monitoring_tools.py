@@ -1,7 +1,5 @@
 """django-debug-toolbar, Sentry and OpenTelemetry see sync and async calls."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

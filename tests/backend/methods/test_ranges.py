@@ -1,7 +1,5 @@
 """``get_range`` reads little beyond its range, and loses no key while others write."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

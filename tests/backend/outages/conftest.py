@@ -1,7 +1,5 @@
 """Fixtures for the tests of outages."""
 
-from __future__ import annotations
-
 import pytest
 
 from django_keyspace.backend.outages import pending_deletes

@@ -1,7 +1,5 @@
 """Outages of a cache in a folder, which need no node and take no time."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from pathlib import Path

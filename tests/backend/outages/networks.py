@@ -1,7 +1,5 @@
 """A node behind a network that lets chosen calls time out."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from typing import Any

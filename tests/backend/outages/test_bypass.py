@@ -1,7 +1,5 @@
 """``on_error="miss"``: a process waits once for a store that does not answer, and skips nothing that would work."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """``on_error="miss"``: no value that a failed write has outdated comes back after the outage."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 import sys

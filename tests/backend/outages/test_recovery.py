@@ -1,7 +1,5 @@
 """``on_error="miss"``: the backlog of an outage ends while the site keeps writing, and real invalidations go first."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import subprocess

@@ -1,7 +1,5 @@
 """The numbered rules of outages in docs/internals/backend.md, on a folder, through the sync and the async methods."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars

@@ -1,7 +1,5 @@
 """``on_error="miss"``: a store that passes its probes is bypassed too, if one real call after another is slow."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import functools

@@ -1,7 +1,5 @@
 """Which request a call belongs to."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import multiprocessing

@@ -1,7 +1,5 @@
 """The views and URLs of a site with cached pages and fragments. ``data`` is what they show."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.core.cache import cache

@@ -7,8 +7,6 @@ A round commits every kind of write once, and rolls some back.
 Nothing may be stale, and what a write cannot have touched must stay cached.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import random

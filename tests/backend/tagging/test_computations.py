@@ -1,7 +1,5 @@
 """A value whose tags or start are not known is not stored, and the others are."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars

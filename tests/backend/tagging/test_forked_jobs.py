@@ -1,7 +1,5 @@
 """A job that may end abruptly sends its invalidations itself, but waits only once for a node that does not answer."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 import pytest

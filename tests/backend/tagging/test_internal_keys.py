@@ -1,7 +1,5 @@
 """No listing, search or count of keys shows the records of tags."""
 
-from __future__ import annotations
-
 import itertools
 from io import StringIO
 from typing import Any

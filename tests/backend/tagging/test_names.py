@@ -1,7 +1,5 @@
 """The names of tags."""
 
-from __future__ import annotations
-
 import datetime
 import uuid
 from decimal import Decimal

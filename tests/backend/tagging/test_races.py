@@ -1,7 +1,5 @@
 """Processes that race to compute, read and invalidate a tagged value never read an outdated one."""
 
-from __future__ import annotations
-
 import contextlib
 import multiprocessing
 import statistics

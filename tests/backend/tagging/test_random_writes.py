@@ -1,7 +1,5 @@
 """Cached pages, fragments and values follow random writes of every kind: see ``random_writes.py``."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """``tags.register()`` invalidates the objects that change without a signal of their own, and no others."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Tags with Django's pages, fragments, sessions, models and transactions."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars

@@ -1,7 +1,5 @@
 """The scan of SQL text for the tables that it reads and writes."""
 
-from __future__ import annotations
-
 import pytest
 
 from django_keyspace.backend.tagging.tables import Scanner, Table, plain_name

@@ -1,7 +1,5 @@
 """A value with tags is stored by one operation, or by several where one cannot do it. Both ways follow the same rules."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """``tags.track()``: its arguments, and how it meets connections, aliases and checks. Also see ``random_writes.py``."""
 
-from __future__ import annotations
-
 import logging
 import os
 import sqlite3

@@ -1,7 +1,5 @@
 """The transactions of two databases end independently, even if one block is inside the other."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Encoding and decoding of values: types, serializers, signatures, compression, and records that must be rejected."""
 
-from __future__ import annotations
-
 import datetime
 import enum
 import logging

@@ -1,7 +1,5 @@
 """When a client of a node begins to compress values."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

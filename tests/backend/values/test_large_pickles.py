@@ -1,7 +1,5 @@
 """Large evictable pickles are signed with BLAKE3."""
 
-from __future__ import annotations
-
 import logging
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Every API can read what the msgpack serializer has accepted."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """An unsigned pickle cannot misuse the few functions that it may call, and is recognized without being loaded."""
 
-from __future__ import annotations
-
 import pickle
 from datetime import UTC, datetime
 from decimal import Decimal

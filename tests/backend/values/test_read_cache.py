@@ -1,7 +1,5 @@
 """A process unpacks a record once, and a node does not resend it. Neither may ever give a stale or shared value."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import pickle

@@ -1,7 +1,5 @@
 """On a node, an ``add`` that is likely to be refused reads first."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Methods that remove what they return keep what they cannot load."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The fast path for a plain miss of ``get_or_set`` answers, stores and sends what the general path does."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from decimal import Decimal
 from pathlib import Path

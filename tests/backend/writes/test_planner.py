@@ -1,7 +1,5 @@
 """The planner takes the result False for a refusal only if the call is an ``add``."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

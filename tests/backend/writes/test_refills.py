@@ -1,7 +1,5 @@
 """A miss of ``get_or_set`` saves steps, and still answers as Django's ``get``, ``add`` and ``get`` would."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextvars import Context

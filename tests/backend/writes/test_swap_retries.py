@@ -1,7 +1,5 @@
 """A ``cas`` that is compared in the client still respects a rival's write between the comparison and the swap."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A write sets its timeout whatever the old value is. Some values take another path than plain text does."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

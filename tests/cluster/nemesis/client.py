@@ -4,8 +4,6 @@
 that its threads or tasks were told, and says ``done``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

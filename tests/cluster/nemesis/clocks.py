@@ -3,8 +3,6 @@
 Each node starts with a module that adds an offset, read from a file, to the wall clock.
 """
 
-from __future__ import annotations
-
 import struct
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A separate disk for each node, which can be small or made to hang. Mounting needs root."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Faults for the etcd that orders a cluster's writes. Each fault ends with a healthy etcd."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ExitStack
 

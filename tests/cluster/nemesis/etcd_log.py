@@ -1,7 +1,5 @@
 """An etcd for the nodes of a run. Each link between a node and an etcd member can be cut."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Faults for a cluster. Each one is injected, waits for its effect, and ends with a healthy cluster."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import signal

@@ -7,8 +7,6 @@ The namespaces are anonymous, so they vanish with their processes. The bridge an
 which :func:`command_within` creates. No other network is touched.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

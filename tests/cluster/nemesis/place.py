@@ -1,7 +1,5 @@
 """The cluster of a run: real node processes, with links that can be cut and disks that can fail."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path

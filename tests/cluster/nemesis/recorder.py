@@ -1,7 +1,5 @@
 """Records the calls and replies between Django's cache backend and the cluster engine."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar

@@ -1,7 +1,5 @@
 """A restore of etcd that loses writes, and the recovery with the commands that the nodes print."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import shlex

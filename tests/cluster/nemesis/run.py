@@ -1,7 +1,5 @@
 """One run: a cluster, its clients, and one fault after the other. At the end everything is checked."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

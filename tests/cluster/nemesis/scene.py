@@ -1,7 +1,5 @@
 """Helpers for faults: the cluster, its leader, and context managers that inject a fault for one block."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import time

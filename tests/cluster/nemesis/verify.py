@@ -1,7 +1,5 @@
 """The checks that run after the last fault."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import replace

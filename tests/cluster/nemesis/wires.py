@@ -4,8 +4,6 @@ Held data is not lost and no connection breaks, as with TCP retransmission on a 
 the sender, so each direction of each pair can be cut separately.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading

@@ -1,7 +1,5 @@
 """Leaves out the table's tests for which ``KEYSPACE_ENGINES`` names no engine."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Puts records into a place, and reads back all that a call has left there."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """What the manual says of each call: its result, its status, and the values and timeouts that it leaves behind."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

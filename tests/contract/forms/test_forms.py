@@ -1,7 +1,5 @@
 """Every form of a call gives the result and the status, and leaves the records, that the table names."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import enum

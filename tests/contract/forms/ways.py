@@ -1,7 +1,5 @@
 """The forms in which a call can be made, and the kinds of cache on which it takes different paths."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """django-model-utils' ``FieldTracker``, which wraps ``save_base`` once the class is prepared."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

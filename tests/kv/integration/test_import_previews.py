@@ -1,7 +1,5 @@
 """A preview of django-import-export reports the changes of an import, and makes none."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Models in the tools of a site: Django's admin, views and test runner, REST framework, django-filter and mypy."""
 
-from __future__ import annotations
-
 import inspect
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 ``tests/kv/test_chains.py`` compares generated queries on such fields with the ORM's.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import datetime
 from typing import Any

@@ -1,7 +1,5 @@
 """Expressions with decimals give the result of exact fractions, rounded once."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Callable

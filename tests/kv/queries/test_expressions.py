@@ -1,7 +1,5 @@
 """Combinations of expressions whose results SQLite and PostgreSQL agree on, and the few that need no database to check."""
 
-from __future__ import annotations
-
 import datetime
 import functools
 import io

@@ -1,7 +1,5 @@
 """Expressions that are too deep or too large are refused by name, and write nothing."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import Callable

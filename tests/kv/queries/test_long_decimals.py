@@ -1,7 +1,5 @@
 """Expressions keep all digits of decimals that are longer than the 28 digits of Python's default context."""
 
-from __future__ import annotations
-
 import pickle
 from decimal import Decimal
 from typing import Any

@@ -1,7 +1,5 @@
 """What lookups mean: each against the same test in plain Python, with an index and without."""
 
-from __future__ import annotations
-
 import datetime
 import re
 from collections.abc import Callable

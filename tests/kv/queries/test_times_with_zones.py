@@ -1,7 +1,5 @@
 """A time of day is compared and ordered without its zone, and loaded with it."""
 
-from __future__ import annotations
-
 import datetime
 import pickle
 from typing import Any

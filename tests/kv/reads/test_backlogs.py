@@ -1,7 +1,5 @@
 """The next jobs of a backlog cost what the backlog does, however long the history is."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

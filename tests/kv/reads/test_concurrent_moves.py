@@ -3,8 +3,6 @@
 The writes are made between the reads of a query, so each seed repeats one interleaving.
 """
 
-from __future__ import annotations
-
 import random
 
 import pytest

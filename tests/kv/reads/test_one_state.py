@@ -1,7 +1,5 @@
 """Each query answers from one state of the store, while another client commits between any two of its reads."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

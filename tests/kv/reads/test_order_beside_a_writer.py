@@ -3,8 +3,6 @@
 Objects that move may be in a result or not, so SQLite is given the objects that a query has returned, and sorts those.
 """
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Deep pages and distinct values read few records, in few calls."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

@@ -1,7 +1,5 @@
 """An index can answer ``Min`` and ``Max`` of all matches, but not those of a slice."""
 
-from __future__ import annotations
-
 from django.db import models as f
 from django.db.models import Max, Min
 

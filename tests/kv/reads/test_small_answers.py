@@ -1,7 +1,5 @@
 """Counts, pages and periods load few objects and stay exact while another client writes."""
 
-from __future__ import annotations
-
 import datetime
 import itertools
 import random

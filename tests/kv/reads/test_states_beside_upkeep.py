@@ -1,7 +1,5 @@
 """Queries stay right, and the data file small, while a busy cache, a backup and a joining member use the same store."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import itertools

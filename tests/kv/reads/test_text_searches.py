@@ -1,7 +1,5 @@
 """Scans over whole pages find the same objects as a check of each object."""
 
-from __future__ import annotations
-
 import random
 import sys
 from typing import Any

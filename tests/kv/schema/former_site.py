@@ -1,7 +1,5 @@
 """A site with custom fields. Run as a program, it writes objects with whichever release is on the path."""
 
-from __future__ import annotations
-
 import datetime
 import hashlib
 import itertools

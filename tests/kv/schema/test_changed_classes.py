@@ -1,7 +1,5 @@
 """After a change of the class, old objects stay right, or a check and the query name the command that repairs them."""
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 import io

@@ -1,7 +1,5 @@
 """Objects that release 0.18.0 has stored with custom fields are refused until ``keyspace_reindex`` converts them."""
 
-from __future__ import annotations
-
 import io
 import os
 import subprocess

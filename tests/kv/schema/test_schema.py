@@ -1,7 +1,5 @@
 """The stored form, and schema changes: added and removed fields, versions and new indexes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The models of these tests, and a rival that writes outside the open block."""
 
-from __future__ import annotations
-
 import contextlib
 import contextvars
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Generated steps in nested blocks, on a model with constraints, beside the ORM on SQLite."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import random

@@ -1,7 +1,5 @@
 """What a block stores, sends and leaves behind in objects, when it commits and when it fails."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import logging

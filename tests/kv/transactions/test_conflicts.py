@@ -1,7 +1,5 @@
 """A block commits if, and only if, what it has read is unchanged."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import Callable

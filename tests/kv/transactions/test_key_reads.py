@@ -1,7 +1,5 @@
 """The keys that a block reads on its alias."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

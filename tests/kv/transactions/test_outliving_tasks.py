@@ -1,7 +1,5 @@
 """Tasks and threads that go on after the block in which they were started."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars

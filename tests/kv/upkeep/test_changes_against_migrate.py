@@ -1,7 +1,5 @@
 """After generated sequences of class changes, ``keyspace_reindex`` leaves the objects that ``migrate`` leaves on SQLite."""
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 import io

@@ -1,7 +1,5 @@
 """``keyspace_check_models``: each kind of drift, made by hand, is found and repaired."""
 
-from __future__ import annotations
-
 import io
 import json
 from collections.abc import Callable

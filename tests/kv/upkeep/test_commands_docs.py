@@ -1,7 +1,5 @@
 """The pages about models describe every command and every kind of drift. The API reference lists the flags."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """``keyspace_reindex`` builds complete indexes despite concurrent writes and interruptions."""
 
-from __future__ import annotations
-
 import io
 import json
 import threading

@@ -1,7 +1,5 @@
 """``keyspace_dump_models`` and ``keyspace_load_models``: objects round-trip, and bad lines are reported."""
 
-from __future__ import annotations
-
 import datetime
 import gzip
 import io

@@ -1,7 +1,5 @@
 """``migrate`` fails if a change of a class would hide data or leave a unique field unenforced, and otherwise passes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

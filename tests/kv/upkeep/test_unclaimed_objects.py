@@ -1,7 +1,5 @@
 """The commands name stored objects that no model reads any more."""
 
-from __future__ import annotations
-
 import io
 import json
 from typing import Any

@@ -1,7 +1,5 @@
 """A write is announced although its caller has long left, or its outcome is unknown."""
 
-from __future__ import annotations
-
 import asyncio
 import multiprocessing
 import os

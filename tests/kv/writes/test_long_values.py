@@ -1,7 +1,5 @@
 """Indexes of values that are longer than a key in the store may be."""
 
-from __future__ import annotations
-
 import itertools
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A new object whose save has an unknown outcome can be found, and is not stored twice."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """An object that moves to another alias in a save with an unknown outcome is looked for there."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.kv.writes.test_lost_answers import Parcel, failing_write

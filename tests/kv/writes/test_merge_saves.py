@@ -1,7 +1,5 @@
 """``Meta.merge_saves``, and the pauses of a writer that keeps losing."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import itertools

@@ -1,7 +1,5 @@
 """Forms and ``update_or_create`` keep concurrent changes of other fields, and never repeat a stored write."""
 
-from __future__ import annotations
-
 import contextvars
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A write that stops halfway says how far it has got, and ``update()`` never stores half of a value."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

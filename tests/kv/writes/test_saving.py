@@ -1,7 +1,5 @@
 """Saving one object, sync and async: insert, update, conflicts, unique values, signals and deletion."""
 
-from __future__ import annotations
-
 import copy
 import itertools
 import pickle

@@ -1,7 +1,5 @@
 """Timeouts per class and object: records and their index entries expire together."""
 
-from __future__ import annotations
-
 import datetime
 from collections.abc import Callable, Iterator
 from typing import Any

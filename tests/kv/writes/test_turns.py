@@ -1,7 +1,5 @@
 """A writer that has lost goes next, and the others wait for it, but never for long."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """A bulk write is one commit, or is refused. Only ``in_batches()`` and a large ``delete()`` go in parts."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """What the processes of these tests do. Each function runs in an interpreter of its own: see ``__main__``."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -1,7 +1,5 @@
 """Run one function of these modules: ``python -m tests.multiprocess.actors module.function '{"argument": 1}'``."""
 
-from __future__ import annotations
-
 import faulthandler
 import importlib
 import json

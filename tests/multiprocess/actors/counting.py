@@ -1,7 +1,5 @@
 """Processes that count."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

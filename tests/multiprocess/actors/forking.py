@@ -1,7 +1,5 @@
 """Processes that fork after they have used the store: announced to Python or not, quiet or in mid-transaction."""
 
-from __future__ import annotations
-
 import ctypes
 import faulthandler
 import multiprocessing

@@ -1,7 +1,5 @@
 """A process that never opens the store forks writers, kills them in mid-write, and checks the remaining data."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -1,7 +1,5 @@
 """Processes that acquire locks and compute values."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Processes that race for the objects of a model."""
 
-from __future__ import annotations
-
 import random
 from time import sleep
 from typing import Any

@@ -1,7 +1,5 @@
 """A WSGI application whose cache is used before the server forks: what ``gunicorn --preload`` calls in its first process."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable
 from typing import Any

@@ -1,7 +1,5 @@
 """Processes that fill, hold, wait for, grow and lose a store."""
 
-from __future__ import annotations
-
 import logging
 import os
 import resource

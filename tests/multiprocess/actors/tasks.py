@@ -1,7 +1,5 @@
 """Event loops, threads and forks in one process."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

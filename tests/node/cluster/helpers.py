@@ -1,7 +1,5 @@
 """Nodes with real links and a fake runtime."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator, Callable

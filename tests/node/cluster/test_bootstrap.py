@@ -1,7 +1,5 @@
 """Forming and joining a cluster: choosing its id, crashes, refused nodes and later joins."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable

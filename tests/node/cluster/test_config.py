@@ -1,7 +1,5 @@
 """A node's cluster options in flags, TOML and settings, and their validation."""
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 from typing import Any

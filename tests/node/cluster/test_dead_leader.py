@@ -1,7 +1,5 @@
 """Followers replace a dead leader without waiting for the election timeout, unless it may hold a lease."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Recovering a new cluster from one node's folder: nothing is lost, all ids are new, and the old folder is unchanged."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Log messages about a stalled disk."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any, cast
 

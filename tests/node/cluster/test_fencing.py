@@ -1,7 +1,5 @@
 """Fencing of copied data folders: stale copies and duplicate members."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Each side of a link checks the secret itself. Between two real nodes, one side's refusal would hide the other's lapse."""
 
-from __future__ import annotations
-
 import pytest
 
 from django_keyspace.exceptions import AuthenticationFailed

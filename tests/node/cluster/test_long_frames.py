@@ -1,7 +1,5 @@
 """Frames with large entries are encoded in slices, and a long write that makes progress is not a stuck disk."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

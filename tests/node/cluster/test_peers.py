@@ -1,7 +1,5 @@
 """Links between nodes over real sockets in one process: admission, delivery and failures."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket

@@ -1,7 +1,5 @@
 """A data folder at another address than before: moved, copied, or one of a whole cluster that was moved."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Signs of life over real sockets, sent by the standby thread."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path

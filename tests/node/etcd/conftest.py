@@ -1,7 +1,5 @@
 """The two kinds of etcd that the same tests run on, and a way to await what answers by callbacks."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import AsyncIterator, Callable, Iterator

@@ -1,7 +1,5 @@
 """A fake etcd with faults that implements the client's protocol on a scheduler. One random source decides everything."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Nodes whose log a fake etcd orders, in one thread and in virtual time, for tests of their runtime."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from random import Random

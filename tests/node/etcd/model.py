@@ -4,8 +4,6 @@ It refuses with etcd's own words, which the client's table of failures explains.
 etcd.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Collection, Sequence
 from copy import copy

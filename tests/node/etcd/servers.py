@@ -1,7 +1,5 @@
 """Real members of etcd for tests: Debian's ``etcd``, on free ports of 127.0.0.1, with their data in a temporary folder."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

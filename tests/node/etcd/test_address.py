@@ -1,7 +1,5 @@
 """The address of a log in etcd, and the options for a connection."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

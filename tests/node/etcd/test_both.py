@@ -1,7 +1,5 @@
 """Behavior that nodes rely on, tested on both the fake etcd and a real one."""
 
-from __future__ import annotations
-
 import os
 import time
 

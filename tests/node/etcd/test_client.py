@@ -1,7 +1,5 @@
 """The client and what only a real etcd can do: members that die or hang, TLS, and users."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -1,7 +1,5 @@
 """What nodes, their probes and ``keyspace_status`` report when etcd is down or full."""
 
-from __future__ import annotations
-
 import io
 import logging
 from collections.abc import Iterator

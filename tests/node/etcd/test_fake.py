@@ -1,7 +1,5 @@
 """Faults of the fake etcd, and that one seed decides them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import Any

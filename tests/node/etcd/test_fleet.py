@@ -1,7 +1,5 @@
 """Real nodes with a real etcd: each acknowledged write is applied once, despite kills, freezes and partitions."""
 
-from __future__ import annotations
-
 import signal
 import threading
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The HTTP/2 connection to etcd: messages, flow control, paused reading and malformed replies."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Sequence

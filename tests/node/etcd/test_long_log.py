@@ -1,7 +1,5 @@
 """A log that cannot be pruned slows writes down, then refuses them, and recovers without an operator."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

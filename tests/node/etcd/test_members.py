@@ -1,7 +1,5 @@
 """Failover between scripted etcd members that refuse or fail."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """The codec with answers that etcd would not send."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from typing import Any

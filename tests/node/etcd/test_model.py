@@ -1,7 +1,5 @@
 """The model of the fake etcd and a real etcd, given the same random transactions."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """Node processes with ``--log``: flags, refusals, joining, and migration from and to a bundled cluster."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import os

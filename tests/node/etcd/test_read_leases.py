@@ -1,7 +1,5 @@
 """Read leases of nodes whose log is in etcd: rule 14 of ``docs/internals/read-leases.md``."""
 
-from __future__ import annotations
-
 import pytest
 
 from django_keyspace.node.etcd.keys import read_node

@@ -1,7 +1,5 @@
 """Runs the commands of docs/deploy/etcd.md, with free ports of 127.0.0.1 in place of its hosts."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

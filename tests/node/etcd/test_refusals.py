@@ -1,7 +1,5 @@
 """Nodes when etcd refuses requests: limits, permissions, alarms and logins."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Snapshots in a folder that all nodes of a log in etcd reach."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from random import Random

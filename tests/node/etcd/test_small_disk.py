@@ -1,7 +1,5 @@
 """Nodes whose log is in etcd keep their stores to what their disks have room for."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Rule 64 with a log in etcd, in virtual time: what nodes announce, and when the leader lacks a successor."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from types import SimpleNamespace

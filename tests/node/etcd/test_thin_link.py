@@ -1,7 +1,5 @@
 """A node catches up with any mix of entries, although large answers from etcd miss their deadline."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any

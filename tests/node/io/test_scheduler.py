@@ -1,7 +1,5 @@
 """The scheduler of a real node: turns of the loop, and one thread per name."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Helpers for the tests of the journal."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from random import Random
 from typing import Any

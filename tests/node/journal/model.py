@@ -7,8 +7,6 @@ After a power cut the journal may be in the state of its last acknowledged call,
 interrupted, or in one between those where a call writes more than one batch; never in an older one, and never in another.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Small stores and their snapshots."""
 
-from __future__ import annotations
-
 from random import Random
 
 from django_keyspace.node.state.snapshot_files import Snapshot, SnapshotStore

@@ -1,7 +1,5 @@
 """The consensus core over journals: three nodes whose power goes out, one after the other and all at once."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

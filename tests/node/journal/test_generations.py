@@ -1,7 +1,5 @@
 """Replacing a store: the new one is built aside and swapped in atomically, and the old one is marked for its readers."""
 
-from __future__ import annotations
-
 import json
 import os
 import threading

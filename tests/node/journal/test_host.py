@@ -1,7 +1,5 @@
 """The real disk and clocks, and their simulated counterparts."""
 
-from __future__ import annotations
-
 import errno
 import os
 from contextlib import closing

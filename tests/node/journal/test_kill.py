@@ -1,7 +1,5 @@
 """A real process on a real disk is killed while writing, and loses nothing that it acknowledged."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 Each case names the consensus rule that the disabled line enforces.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

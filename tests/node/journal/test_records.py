@@ -1,7 +1,5 @@
 """Finding the used part of a journal file."""
 
-from __future__ import annotations
-
 import pytest
 
 from django_keyspace.node.journal.records import first_used, used_bytes

@@ -1,7 +1,5 @@
 """The rules of durability, one by one: what a journal does with broken files, full disks and failing ones."""
 
-from __future__ import annotations
-
 import copy
 from itertools import product
 

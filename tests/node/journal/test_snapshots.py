@@ -1,7 +1,5 @@
 """Snapshot files: atomic creation, retention and detection of corruption."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

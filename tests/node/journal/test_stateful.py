@@ -1,7 +1,5 @@
 """The journal against a model, with crashes in the middle of anything."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

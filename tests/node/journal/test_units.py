@@ -1,7 +1,5 @@
 """The journal without faults, on the simulated disk and on a real one."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Writes to a journal until it is killed, and prints what is durable. Its argument is the folder."""
 
-from __future__ import annotations
-
 import sys
 import threading
 

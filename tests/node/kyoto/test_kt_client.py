@@ -1,7 +1,5 @@
 """The clients of the library kt, as its author publishes it, at a node's ports. Skipped where it is not installed."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from typing import Any

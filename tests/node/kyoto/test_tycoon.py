@@ -1,7 +1,5 @@
 """A node's port for Kyoto Tycoon: raw frames, calls over HTTP, bad input, and what other clients see of it."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import pickle

@@ -1,7 +1,5 @@
 """A node's port for Tokyo Tyrant: raw frames, bad input, and the project's own importing client."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from struct import pack, unpack

@@ -1,7 +1,5 @@
 """A grantor with a write queue, on a clock that the test moves."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import Any

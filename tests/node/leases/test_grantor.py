@@ -1,7 +1,5 @@
 """Which records are marked, what grants say, and how long writes wait."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

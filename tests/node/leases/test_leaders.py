@@ -1,7 +1,5 @@
 """When a member of a bundled cluster grants leases, and what a change of leader does to them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Applying committed entries: batching, the apply thread, a full disk and fatal errors."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any

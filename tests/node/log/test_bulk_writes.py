@@ -1,7 +1,5 @@
 """Small writes pass the queue of a batch job, without reordering a connection or starving the job."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

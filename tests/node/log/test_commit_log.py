@@ -1,7 +1,5 @@
 """The log of a single node: grouping, limits, errors, order. The store is a fake whose thread the test plays."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Store, snapshots and journal of a node keep to a multiple of ``max_bytes``, and make room on a disk that is nearly full."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Group commit: when queued writes are proposed, and when they wait for more."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

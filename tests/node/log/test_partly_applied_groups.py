@@ -1,7 +1,5 @@
 """A transaction that has room for only some entries of its group."""
 
-from __future__ import annotations
-
 from tests.node.log.test_applier import Bench, entry
 
 

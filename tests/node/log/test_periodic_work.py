@@ -1,7 +1,5 @@
 """The log clock of a cluster, and what is decided by it: expiry, sweeps, sessions, evictions."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from typing import Any

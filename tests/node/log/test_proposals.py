@@ -1,7 +1,5 @@
 """Proposals: batching writes into entries, routing results to callers, and refusals."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Exclusive writes for scripts that keep losing conflicts."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

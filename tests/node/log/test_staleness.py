@@ -1,7 +1,5 @@
 """The staleness that a replica reports (rule 22)."""
 
-from __future__ import annotations
-
 from django_keyspace.node.log.staleness import NOTES_MAX, Freshness
 
 

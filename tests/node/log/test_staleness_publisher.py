@@ -1,7 +1,5 @@
 """What a node publishes for local readers of its store: the freshness file and the reply to ``node_store``."""
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """When the standby thread looks at the event loop."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

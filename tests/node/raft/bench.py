@@ -1,7 +1,5 @@
 """One core on a bench: a test plays its disk and all its peers."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable
 from typing import Any

@@ -6,8 +6,6 @@ In the other half clocks run as they like, and nobody notices a pause: safe read
 In between, everything happens in any order.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The durable log of a test node: what was written stays, what was only handed out is lost at a crash."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from django_keyspace.node.raft import CHANGE, Entry, HardState, Membership, Ready, SnapshotMeta, bootstrap_snapshot

@@ -1,7 +1,5 @@
 """docs/internals/consensus.md says what the code and the tests say."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The wire format: messages round-trip, and invalid ones are refused without effect (rule 51)."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The parts of the core by themselves: majorities, memberships, the log against a simple model, settings, small calls."""
 
-from __future__ import annotations
-
 import itertools
 import random
 

@@ -1,7 +1,5 @@
 """Rules 56 to 58: a voter that can serve at once is preferred to one that is behind in applying."""
 
-from __future__ import annotations
-
 from django_keyspace.node.raft import HeartbeatResponse, Role, TimeoutNow
 
 from .bench import Bench

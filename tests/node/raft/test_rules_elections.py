@@ -1,7 +1,5 @@
 """Rules 1 to 10: elections and terms. Each test fails under a mutation of `tests/mutate`, which names it."""
 
-from __future__ import annotations
-
 import ast
 from pathlib import Path
 

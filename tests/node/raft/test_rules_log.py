@@ -1,7 +1,5 @@
 """Rules 11 to 18 and 35 to 38: replication, snapshots, compaction."""
 
-from __future__ import annotations
-
 import pytest
 
 from django_keyspace.node.raft import (

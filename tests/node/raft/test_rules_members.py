@@ -1,7 +1,5 @@
 """Rules 39 to 41 (membership), and 29, 34, 42, 43, 47, 50 to 53 as far as the core shows them."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import subprocess

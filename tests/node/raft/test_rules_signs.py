@@ -1,7 +1,5 @@
 """Rules 54 and 55: signs of life postpone timeouts for a bounded time, and do nothing else."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from django_keyspace.node.raft import PreVoteRequest, Role

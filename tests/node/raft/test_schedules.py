@@ -1,7 +1,5 @@
 """Random schedules with fixed and fresh seeds. See :mod:`.schedules` for the faults and :mod:`.cluster` for the invariants."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from hypothesis import given, settings

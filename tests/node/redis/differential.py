@@ -1,7 +1,5 @@
 """Sends the same commands to a node and to a real Redis, and makes their replies comparable."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

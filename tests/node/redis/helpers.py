@@ -1,7 +1,5 @@
 """Finds a node's Redis port."""
 
-from __future__ import annotations
-
 from django_keyspace.testing import RunningNode
 
 

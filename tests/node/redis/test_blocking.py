@@ -1,7 +1,5 @@
 """Blocking pops on a node's Redis port."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Sends the same commands on collections to a real Redis, to a node's Redis port, and to the client in the process."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Redis' clients on a real node: redis-py, redis-cli, and bytes that no client sends."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

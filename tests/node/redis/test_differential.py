@@ -3,8 +3,6 @@
 KEYSPACE_REDIS_SEEDS=2000 runs more programs.
 """
 
-from __future__ import annotations
-
 import platform
 import shutil
 from collections.abc import Callable, Iterator

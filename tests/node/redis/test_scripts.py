@@ -1,7 +1,5 @@
 """Scripts of Redis clients, compared with a real Redis."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from hashlib import sha1

@@ -1,7 +1,5 @@
 """When followers learn the commit index."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django_keyspace.node.raft import Heartbeat, from_wire

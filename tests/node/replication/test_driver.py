@@ -1,7 +1,5 @@
 """The runtime of a replicated node: leadership, members, frames of other nodes, and how it ends."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Exactly-once writes in a cluster: a retry at any leader is applied once."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

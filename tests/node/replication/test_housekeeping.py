@@ -1,7 +1,5 @@
 """What a large store does to a cluster, imitated with small ones: long snapshots, slow disks, and restarts in between."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 

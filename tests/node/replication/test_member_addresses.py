@@ -1,7 +1,5 @@
 """Log messages and leader hints of a node whose disk is full."""
 
-from __future__ import annotations
-
 import logging
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Persisting the core's state: batches queued behind a snapshot, and disk failures."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any

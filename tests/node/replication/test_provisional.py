@@ -1,7 +1,5 @@
 """Provisional answers: when the leader gives one, who reports a term, and which reports confirm it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A former leader's full and slow disk refuses the entries that replace its uncommitted ones, while more batches are queued."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.node.replicas import MS, Cluster, entries_of, put

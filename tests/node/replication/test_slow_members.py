@@ -1,7 +1,5 @@
 """Members that are behind: who leads, who is caught up, and who answers reads. In virtual time, with Raft and with etcd."""
 
-from __future__ import annotations
-
 import pytest
 
 from django_keyspace.exceptions import NotLeader, TooStale

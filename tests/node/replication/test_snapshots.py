@@ -1,7 +1,5 @@
 """Snapshots of a running node: creation, log compaction, transfer to lagging followers, and installation."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from random import Random

@@ -1,7 +1,5 @@
 """Rule 64, in virtual time: when a leader lacks a successor, and what a job then leaves behind."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A node logs who did what, and a stranger can neither forge lines of its log nor flood it."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

@@ -1,7 +1,5 @@
 """Comments in the files that hold secrets, passwords and certificates."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from random import Random
 

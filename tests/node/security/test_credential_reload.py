@@ -1,7 +1,5 @@
 """Secrets and certificates that change while a node runs."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -1,7 +1,5 @@
 """A node warns if its files would not give a restart what it has loaded."""
 
-from __future__ import annotations
-
 import os
 import ssl
 import subprocess

@@ -1,7 +1,5 @@
 """Real nodes and their clients follow a rotated secret file, whenever SIGHUP arrives."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import Iterator

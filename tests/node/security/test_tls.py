@@ -1,7 +1,5 @@
 """What the TLS contexts of nodes and clients refuse. The handshakes run in memory."""
 
-from __future__ import annotations
-
 import contextlib
 import ssl
 from pathlib import Path

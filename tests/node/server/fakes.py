@@ -1,7 +1,5 @@
 """A server in the test's process, over a fake log and store."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from typing import Any

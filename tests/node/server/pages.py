@@ -1,7 +1,5 @@
 """Fetches a node's status pages."""
 
-from __future__ import annotations
-
 import asyncio
 import http.client
 

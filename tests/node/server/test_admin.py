@@ -1,7 +1,5 @@
 """Administrative requests: a node's status, and the changes that it makes or refuses."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path

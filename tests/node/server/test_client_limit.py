@@ -1,7 +1,5 @@
 """Clients must not use up the file descriptors that the store needs."""
 
-from __future__ import annotations
-
 import resource
 import subprocess
 import sys

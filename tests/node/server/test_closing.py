@@ -1,7 +1,5 @@
 """A closing connection delivers its pending replies, whatever its protocol."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import socket

@@ -1,7 +1,5 @@
 """A server in the test's own process, with a scripted log and store."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import Any

@@ -1,7 +1,5 @@
 """How long calls take in a node: a histogram for each operation, and the latest slow ones."""
 
-from __future__ import annotations
-
 import http.client
 from contextlib import closing
 

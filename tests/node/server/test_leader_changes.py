@@ -1,7 +1,5 @@
 """What the commands of foreign protocols do while leadership changes."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 from unittest import mock

@@ -1,7 +1,5 @@
 """A node answers other calls, short scans included, while long scans run."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Unread replies and unauthenticated connections cannot exhaust a node's memory or connections."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

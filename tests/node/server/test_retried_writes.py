@@ -1,7 +1,5 @@
 """A retry stays out of the log while its first attempt is pending, and the write still happens once."""
 
-from __future__ import annotations
-
 import pytest
 
 from django_keyspace.exceptions import LeadershipLost, NotLeader, Overloaded

@@ -1,7 +1,5 @@
 """A site and a node go on while their secret is being changed."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from pathlib import Path
 

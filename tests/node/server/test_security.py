@@ -1,7 +1,5 @@
 """Authentication by shared secret and TLS, with both drivers and with misbehaving clients."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

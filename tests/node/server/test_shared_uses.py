@@ -1,7 +1,5 @@
 """A follower reports its reads to the leader."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

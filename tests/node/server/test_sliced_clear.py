@@ -1,7 +1,5 @@
 """A client clears a database with non-evictable records in many requests."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

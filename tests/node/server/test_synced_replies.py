@@ -1,7 +1,5 @@
 """A single node delays the replies to a cache that is ahead of the disk, but never fails them."""
 
-from __future__ import annotations
-
 from time import perf_counter
 from typing import Any
 from unittest import mock

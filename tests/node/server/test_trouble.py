@@ -1,7 +1,5 @@
 """Many clients, slow or vanishing clients, and full disks. See the limits in ``docs/reference/limits.md``."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import resource

@@ -1,7 +1,5 @@
 """A pipeline of slow reads does not keep the event loop from heartbeats and other clients."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import count
 from typing import Any

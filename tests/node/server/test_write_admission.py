@@ -1,7 +1,5 @@
 """A node refuses writes that need too much memory, but not a retry because of its own first attempt."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any

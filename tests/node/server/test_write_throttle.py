@@ -1,7 +1,5 @@
 """Rule 64: the replies to large writes wait while the leader has no current successor."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 from unittest import mock

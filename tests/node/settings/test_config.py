@@ -1,7 +1,5 @@
 """Validation of a node's configuration, and ownership of its data folder."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import logging

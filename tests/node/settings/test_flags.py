@@ -1,7 +1,5 @@
 """Every flag of a node reaches its configuration."""
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The table of settings that members should share, and what is made from it."""
 
-from __future__ import annotations
-
 import argparse
 import shlex
 import sys

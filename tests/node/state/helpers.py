@@ -1,7 +1,5 @@
 """Opens state machines on real disks, and writes to them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from random import Random
 from typing import Any

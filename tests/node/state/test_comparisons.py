@@ -1,7 +1,5 @@
 """Members read the same slices of their stores at the same index, while writes continue."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What an entry of the log holds."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """An entry that is too large for one transaction leaves the same state as on a member that applies it at once."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

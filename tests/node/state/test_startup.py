@@ -1,7 +1,5 @@
 """The start of a replicated node: store, journal and snapshots may be one step apart, and power may go out anywhere."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from random import Random

@@ -1,7 +1,5 @@
 """A node's state machine: choosing and trusting the current store, and replacing it from a snapshot."""
 
-from __future__ import annotations
-
 import dataclasses
 import errno
 import os

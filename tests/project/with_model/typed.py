@@ -10,7 +10,7 @@ from django_keyspace import kv
 
 
 class Regulars(kv.QuerySet["Visitor"]):
-    def frequent(self) -> "Regulars":
+    def frequent(self) -> Regulars:
         return self.filter(visits__gt=9)
 
 

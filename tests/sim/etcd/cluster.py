@@ -1,7 +1,5 @@
 """Simulated nodes whose log is in a fake etcd."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 from unittest.mock import patch

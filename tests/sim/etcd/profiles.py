@@ -1,7 +1,5 @@
 """What a seed draws for nodes whose log is in etcd."""
 
-from __future__ import annotations
-
 from tests.sim.profiles import BUSY, CLEAR, CLOCK, OVERLAPS, SLOW_APPLIERS, SLOW_PASSES, STALLS, Profile
 
 PROCESS = {"kill": 3.0, "pause": 3.0, "pause_leader": 3.0, "all_down": 0.5, "shutdown": 1.0, "transfer": 1.0}

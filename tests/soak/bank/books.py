@@ -1,7 +1,5 @@
 """The models of a bank, and the rules that hold in every state of its store."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple

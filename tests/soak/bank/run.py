@@ -1,7 +1,5 @@
 """Runs the bank's workers, kills them and the leader, and checks the books at the end."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

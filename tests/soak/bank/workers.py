@@ -4,8 +4,6 @@ It reports in lines of JSON. A write is reported as unknown before it begins, so
 Its name is the seed of its choices. It ends when its input is closed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """Generates commands on collections, most of them valid."""
 
-from __future__ import annotations
-
 import platform
 from random import Random
 

@@ -1,7 +1,5 @@
 """Runs commands on a store, and checks its pages."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgpack import unpackb

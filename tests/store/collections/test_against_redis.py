@@ -3,8 +3,6 @@
 KEYSPACE_REDIS_SEEDS=200 runs more of them.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

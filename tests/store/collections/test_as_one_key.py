@@ -1,7 +1,5 @@
 """A collection with pages is created and deleted as one key, and leaves no page behind."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """What cannot be compared with Redis: scans, random choices, portions and limits."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What the limits count, and that entries of version 2 keep theirs. The limits are scaled down."""
 
-from __future__ import annotations
-
 from functools import partial
 from itertools import count
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The separators of a collection's tree, which all members of a cluster must choose alike."""
 
-from __future__ import annotations
-
 from itertools import combinations, product
 
 from django_keyspace.store.collections.tree import separator_between

@@ -1,7 +1,5 @@
 """Members of different releases must store the same pages, whichever way they pack them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from random import Random
 

@@ -1,7 +1,5 @@
 """A held state ends before it costs too much, and hinders nothing else that a process does with its store."""
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

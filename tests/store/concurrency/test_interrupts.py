@@ -4,8 +4,6 @@ A signal handler runs between any two steps of Python: it may raise (Ctrl-C, a t
 logging filters do. Here a trace function does both at the n-th line of the store, for each n.
 """
 
-from __future__ import annotations
-
 import fcntl
 import itertools
 import os

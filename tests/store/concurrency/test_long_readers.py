@@ -1,7 +1,5 @@
 """A long-running reader is reported once, and other readers are not."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

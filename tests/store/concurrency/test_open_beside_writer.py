@@ -1,7 +1,5 @@
 """A process opens a store while another one holds the writer lock, or is paused in mid-write."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

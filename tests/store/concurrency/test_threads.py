@@ -1,7 +1,5 @@
 """Concurrency in a store: the writer lock, the writer thread, the upkeep, and the registry of stores."""
 
-from __future__ import annotations
-
 import fcntl
 import logging
 import os

@@ -12,8 +12,6 @@ With ``--failing-syncs``, the disk fails now and then as on Linux: it drops the 
 process. With ``--beside``, one of the processes runs another release.
 """
 
-from __future__ import annotations
-
 import argparse
 import errno
 import itertools

@@ -1,7 +1,5 @@
 """A store with non-evictable records returns to its last checkpoint after a power cut."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

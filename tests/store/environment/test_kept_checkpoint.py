@@ -1,7 +1,5 @@
 """The store of a single node on a slow or failing disk."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 import os

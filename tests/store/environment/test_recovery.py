@@ -1,7 +1,5 @@
 """After a power cut, a large store opens at once and deletes its dropped records in slices."""
 
-from __future__ import annotations
-
 import itertools
 import shutil
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The durable writers of a folder wait for the disk at the same time."""
 
-from __future__ import annotations
-
 import multiprocessing
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Stores with checkpoints, power cuts, and the LMDB of Windows."""
 
-from __future__ import annotations
-
 import mmap
 import uuid
 from collections.abc import Iterator

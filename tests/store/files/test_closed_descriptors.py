@@ -1,7 +1,5 @@
 """A daemon closes all descriptors and their numbers are reused: the package must not write to the wrong file."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Transient disk errors: a failed sync is remembered, and a fatal LMDB error affects only one call."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import json

@@ -1,7 +1,5 @@
 """Files whose blocks are allocated in advance."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Processes of earlier releases use the same folder, as during a deployment."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Ownership of the files that root creates. No file may get the descriptor of standard output."""
 
-from __future__ import annotations
-
 import os
 import stat
 import subprocess

@@ -1,7 +1,5 @@
 """The folder of a store: whose it is, whether its file can be trusted, and what is done about a damaged one."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import json

@@ -1,7 +1,5 @@
 """A folder stays usable on a disk that has no free block, and never gets one."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -1,7 +1,5 @@
 """The store keeps its data and its single lock when small files are deleted or the boot id is unknown."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import logging

@@ -1,7 +1,5 @@
 """Large files reach the disk in small steps."""
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

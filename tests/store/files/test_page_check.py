@@ -1,7 +1,5 @@
 """Checks that a data file has every used page: a file that LMDB left short is intact, a truncated one is not."""
 
-from __future__ import annotations
-
 import os
 import random
 import shutil

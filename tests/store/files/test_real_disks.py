@@ -1,7 +1,5 @@
 """What only a real file system shows: reads from a cold file, and files on a full btrfs volume."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The operating system is asked for each sync, in the right order. Nothing of the package is replaced here."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The store really asks for its syncs. The simulation of power cuts replaces them, so it cannot show that."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest import mock
 

@@ -1,7 +1,5 @@
 """A scan hides expired rows, limits its reply, stays out of the log, and survives any question that passes the checks."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Key search: chunks match like single keys, literal prefixes, and the error without the extra."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A record's header, checksum and compression, and the end of a key prefix."""
 
-from __future__ import annotations
-
 import zlib
 
 import pytest

@@ -1,7 +1,5 @@
 """A data file that has grown far beyond its data is replaced by a smaller one, and no process writes to the old one."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os

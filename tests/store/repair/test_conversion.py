@@ -1,7 +1,5 @@
 """Data files move between Windows, which has LMDB 0.9, and other systems. Here, Windows is imitated by its engine."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """``keyspace_salvage`` on folders that are refused, damaged or torn."""
 
-from __future__ import annotations
-
 import io
 import itertools
 import json

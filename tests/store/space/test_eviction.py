@@ -1,7 +1,5 @@
 """A full store evicts rarely used records, counting the uses of all processes, and never a lease."""
 
-from __future__ import annotations
-
 import random
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Eviction heeds reads if a disk limits the store to a small part of ``max_bytes``."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from random import Random
 

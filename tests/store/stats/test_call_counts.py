@@ -1,7 +1,5 @@
 """Counting calls by key: by all processes of a folder while it is watched, and never otherwise."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

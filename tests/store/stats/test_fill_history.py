@@ -1,7 +1,5 @@
 """A store's fill history: one row a minute, shared by all processes. A damaged file does no harm."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The estimate of the bytes that eviction cannot free."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Recording slow calls of a folder's store. A damaged file does no harm."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

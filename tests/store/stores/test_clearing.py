@@ -1,7 +1,5 @@
 """Clearing a cache that also has non-evictable records: it runs in slices, and others can write between them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

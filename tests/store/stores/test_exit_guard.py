@@ -1,7 +1,5 @@
 """However a process ends, its last writes get a checkpoint: from the process itself, or from any other that uses the folder."""
 
-from __future__ import annotations
-
 import fcntl
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """The fast paths of the store give what their general paths give, on values where the two could differ."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from dataclasses import dataclass

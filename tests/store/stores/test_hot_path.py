@@ -1,7 +1,5 @@
 """What reads and writes of a folder rely on to be quick."""
 
-from __future__ import annotations
-
 import gc
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A process that uses one store after the other, as tests do with temporary folders, keeps few of them open."""
 
-from __future__ import annotations
-
 import shutil
 import threading
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A standalone node's store, read by another process: the clock that decides expiry."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

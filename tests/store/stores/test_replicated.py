@@ -1,7 +1,5 @@
 """The store that a log writes: the same entries make the same store, nothing happens by itself, and nothing is skipped."""
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 import threading

@@ -1,7 +1,5 @@
 """The fast path for single writes changes no result: two stores get the same writes, and one of them has no fast path."""
 
-from __future__ import annotations
-
 import random
 import subprocess
 import sys

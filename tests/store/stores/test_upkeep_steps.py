@@ -1,7 +1,5 @@
 """A step of the upkeep ends when it is out of time, and the steps together still finish the work."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Groups of the writer thread: bounded, so that what fits one by one also fits together."""
 
-from __future__ import annotations
-
 import threading
 from pathlib import Path
 from typing import Any

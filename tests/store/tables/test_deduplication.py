@@ -1,7 +1,5 @@
 """The exactly-once table of a store: bounds, expiry, restarts, and a model."""
 
-from __future__ import annotations
-
 import tempfile
 from pathlib import Path
 from typing import Any

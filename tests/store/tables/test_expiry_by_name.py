@@ -1,7 +1,5 @@
 """The expiry overlay in its store: the flag that says whether to look, older stores, other processes, and the sweep."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Counts of non-evictable records survive a process that knows fewer databases, and so does the report of their loss."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A deletion removes its records at once, and leaves most of their rows to be freed later."""
 
-from __future__ import annotations
-
 import pickle
 import shutil
 import subprocess

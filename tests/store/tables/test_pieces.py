@@ -1,7 +1,5 @@
 """Large evictable values in pieces. The contract and the stateful tests run every operation on them."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from pathlib import Path

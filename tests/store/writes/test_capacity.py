@@ -1,7 +1,5 @@
 """A full store: what is evicted and in which order, what is not, and that deletes always make room again."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from random import Random

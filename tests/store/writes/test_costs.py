@@ -1,7 +1,5 @@
 """The estimate of a call covers what the call then does, and ``max_bytes`` holds for what a call stores."""
 
-from __future__ import annotations
-
 import threading
 import time
 import zlib

@@ -1,7 +1,5 @@
 """The leader resolves ``cull`` to logged evictions, and reports when the disk sets the limit."""
 
-from __future__ import annotations
-
 from random import Random
 
 from django_keyspace.exceptions import NoSpace

@@ -1,7 +1,5 @@
 """Every member must store the same bytes for ``set_tagged``, in every later release too."""
 
-from __future__ import annotations
-
 import pytest
 
 from django_keyspace.node.raft import COMMANDS, Entry

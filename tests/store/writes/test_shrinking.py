@@ -1,7 +1,5 @@
 """A store that is opened with a lower ``max_bytes`` shrinks in small steps."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from random import Random

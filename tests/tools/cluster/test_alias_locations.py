@@ -1,7 +1,5 @@
 """A site that moves from folders to a node keeps its aliases apart and durable, or is warned."""
 
-from __future__ import annotations
-
 import copy
 import shlex
 import socket

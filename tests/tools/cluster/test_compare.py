@@ -1,7 +1,5 @@
 """``keyspace_status --compare`` on real nodes."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from typing import Any

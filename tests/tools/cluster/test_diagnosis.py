@@ -1,7 +1,5 @@
 """Diagnosis from the nodes' status: the leader, the reason if there is none, and warnings."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

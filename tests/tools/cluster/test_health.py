@@ -1,7 +1,5 @@
 """``keyspace_status``: the health of a store, and the exit codes for monitoring."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """``keyspace_status`` names what would fail next, and ``--strict`` exits with 1 for it."""
 
-from __future__ import annotations
-
 import json
 from datetime import UTC, datetime, timedelta
 from pathlib import Path

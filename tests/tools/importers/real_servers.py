@@ -1,7 +1,5 @@
 """A real Redis and a real memcached to import from."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 import subprocess

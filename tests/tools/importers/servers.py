@@ -1,7 +1,5 @@
 """Small servers that speak as much of Redis, memcached, Kyoto Tycoon and Tokyo Tyrant as an import needs."""
 
-from __future__ import annotations
-
 import base64
 import socketserver
 import threading

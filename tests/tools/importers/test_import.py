@@ -1,7 +1,5 @@
 """``keyspace_import``: imported and skipped records, resuming, and errors for bad input."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

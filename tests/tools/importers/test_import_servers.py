@@ -1,7 +1,5 @@
 """``keyspace_import`` from a real Redis and memcached that Django's own backends filled."""
 
-from __future__ import annotations
-
 import io
 import time
 from collections.abc import Iterator

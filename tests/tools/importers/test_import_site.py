@@ -1,7 +1,5 @@
 """One ``keyspace_import`` moves a site from a real Redis, which django-redis, its client and Celery share."""
 
-from __future__ import annotations
-
 import json
 import pickle
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """``keyspace_import`` neither runs nor expands what visitors have put into a real Redis or memcached."""
 
-from __future__ import annotations
-
 import contextlib
 import gzip
 import json

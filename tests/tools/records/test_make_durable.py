@@ -1,7 +1,5 @@
 """The records that a durable alias has inherited from a cache are reported, and can be made durable."""
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

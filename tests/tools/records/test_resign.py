@@ -1,7 +1,5 @@
 """Rotating SECRET_KEY: the command, the deploy checks and the health check."""
 
-from __future__ import annotations
-
 import itertools
 import json
 from contextlib import closing

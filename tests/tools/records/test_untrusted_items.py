@@ -1,7 +1,5 @@
 """The commands list a Redis client's bytes safely, even if they pose as the cache's own items."""
 
-from __future__ import annotations
-
 import json
 import tracemalloc
 import zlib

@@ -1,7 +1,5 @@
 """Backups of stores in use, and restores."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

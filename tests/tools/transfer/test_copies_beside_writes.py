@@ -1,7 +1,5 @@
 """A node keeps writing while a client slowly reads a copy of its store, even if a transaction must be aborted."""
 
-from __future__ import annotations
-
 import pytest
 
 from django_keyspace.client.remote import remote_engine

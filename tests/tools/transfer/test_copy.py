@@ -1,7 +1,5 @@
 """``keyspace_copy`` between all kinds of locations."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A nightly ``keyspace_dump_models`` keeps the earlier file after the store was lost."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Which databases a merge writes, and what it says about them."""
 
-from __future__ import annotations
-
 import gzip
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Backup, restore and copy, checked through the site: sessions, models, counters and locks."""
 
-from __future__ import annotations
-
 import errno
 import os
 import random

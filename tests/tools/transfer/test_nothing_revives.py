@@ -1,7 +1,5 @@
 """Copies and restores bring back no record that has ended on purpose, and leave no page with the former objects."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """``keyspace_restore --replace``: a store in use returns to a backup, and a second run repairs an interrupted one."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Where a restore puts its temporary files, and what it says when that folder is full."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

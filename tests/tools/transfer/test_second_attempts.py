@@ -1,7 +1,5 @@
 """Copies, backups and restores that are repeated after an interruption, or run twice at once."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

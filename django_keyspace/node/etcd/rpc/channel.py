@@ -1,7 +1,5 @@
 """Makes gRPC calls over one connection to an etcd member. Every failure is a :class:`CallFailed`."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket
@@ -15,7 +13,7 @@ from django_keyspace.node.etcd.rpc.http2 import Connection, Header
 from django_keyspace.protocol.addresses import Endpoint
 from django_keyspace.protocol.name_lookup import connect_protocol
 
-Metadata = tuple[Header, ...]
+type Metadata = tuple[Header, ...]
 """The headers of a call."""
 
 _METHOD_PREFIX: Final = "/etcdserverpb."
@@ -116,7 +114,7 @@ class Channel:
 
     async def stream(
         self, method: str, request: bytes, metadata: Metadata, timeout_s: float | None = None
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         """Send a request and yield all responses to it. The stream stays open until the caller closes the generator.
 
         Arguments:

@@ -5,8 +5,6 @@ two state machines. A DATA frame without flags changes only the flow-control win
 :class:`Window` refills them. All other frames are left to h2.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 from typing import Final

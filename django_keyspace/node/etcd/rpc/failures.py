@@ -1,7 +1,5 @@
 """Classifies failed calls as refused, safe to retry, or of unknown outcome."""
 
-from __future__ import annotations
-
 from enum import Enum
 from typing import Final, NamedTuple
 

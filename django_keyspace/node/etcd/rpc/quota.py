@@ -1,7 +1,5 @@
 """Reads an etcd member's quota from its metrics. Before etcd 3.6, no gRPC call reports it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

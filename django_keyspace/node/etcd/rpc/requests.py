@@ -1,22 +1,17 @@
 """Sends a request to etcd, and retries it on another member if that is safe."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import aclosing
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 from django_keyspace.node.etcd.interfaces import EtcdError, EtcdUnknown
 from django_keyspace.node.etcd.rpc.failures import CallFailed, Failure, Kind, explain
 from django_keyspace.node.etcd.rpc.members import PAUSE_S, Member, Members
 
-T = TypeVar("T")
-
 
 @dataclass(frozen=True, slots=True)
-class Request(Generic[T]):
+class Request[T]:
     """A request to etcd.
 
     Attributes:
@@ -39,7 +34,7 @@ class Request(Generic[T]):
     ignored: type[EtcdError] | None = None
 
 
-async def ask(members: Members, request: Request[T], timeout_s: float) -> T:
+async def ask[T](members: Members, request: Request[T], timeout_s: float) -> T:
     """Send a request and return its decoded response. Failed attempts are retried within ``timeout_s``, if safe.
 
     Raises:
@@ -97,7 +92,7 @@ async def _prepare_retry(members: Members, member: Member, token: str, failure: 
         await asyncio.sleep(PAUSE_S)
 
 
-async def _send(member: Member, request: Request[T], timeout_s: float) -> bytes:
+async def _send[T](member: Member, request: Request[T], timeout_s: float) -> bytes:
     """Make one attempt, and return the encoded response: the first one, if the method is a stream."""
     if not request.is_stream:
         return await member.channel.call(request.method, request.data, member.metadata, timeout_s)

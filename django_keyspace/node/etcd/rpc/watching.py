@@ -3,8 +3,6 @@
 A watch is never resumed on another connection. etcd may have been restored in between, and then revisions mean something else.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import aclosing
 

@@ -1,7 +1,5 @@
 """Records the latest slow calls of a node, with their clients."""
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Any, Final, Protocol
 

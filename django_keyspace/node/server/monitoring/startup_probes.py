@@ -4,8 +4,6 @@ A separate thread answers them, because the node's event loop blocks while files
 loop takes over the listening socket.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """``manage.py demo``: serve the example site, on a folder, on a node or on a cluster; or check it and exit."""
 
-from __future__ import annotations
-
 import secrets
 import tempfile
 from argparse import ArgumentParser, ArgumentTypeError
