@@ -16,11 +16,7 @@ from typing import Any, Final, NamedTuple
 from django.utils import timezone
 
 from django_keyspace.kv.access.storage import Storage
-from django_keyspace.kv.access.store_access import StoreAccess
-from django_keyspace.kv.codec.codec import make_record
-from django_keyspace.kv.records import Data
-from django_keyspace.kv.writes.indexed_writes import Writer
-from django_keyspace.kv.writes.write_plans import DELETE, Write
+from django_keyspace.kv.writes.conditional_edits import DELETION, Edit, edit_objects
 from django_keyspace.task_backend.errors import WorkerLost, with_error
 from django_keyspace.task_backend.models import FAILED, READY, RUNNING, StoredTask, microseconds, now_us
 from django_keyspace.task_backend.options import Options
@@ -172,42 +168,33 @@ def write(storage: Storage, options: Options, transitions: Sequence[Transition])
     A claim must come first, so that nothing is written if it raises :class:`ClaimLost`.
     """
     by_key = {transition.key: transition for transition in transitions}
-    statuses: dict[bytes, str] = {}
-    plans = storage.meta.plans
 
-    def edit(key: bytes, record: bytes | None, data: Data | None) -> Data | None:
-        if record is None or data is None:  # deleted in the admin
-            if isinstance(by_key[key], Claim):
+    def choose_edit(key: bytes, task: StoredTask | None) -> Edit | None:
+        transition = by_key[key]
+        if task is None:  # deleted in the admin
+            if isinstance(transition, Claim):
                 raise ClaimLost
             return None
-        changes = by_key[key].changes(storage.codec.instance(record), options)
+        changes = transition.changes(task, options)
         if changes is None:
             return None
-        statuses[key] = (data | changes)["status"]
-        return data | {name: plans[name].stored(value) for name, value in changes.items()}
+        return Edit(changes, _timeout_s(changes.get("status", task.status), options))
 
-    def timeout_s(key: bytes) -> float | None:
-        """Only finished tasks expire."""
-        if statuses[key] in (READY, RUNNING):
-            return None
-        return options.failure_timeout_s if statuses[key] == FAILED else options.result_timeout_s
+    def on_stored(key: bytes, task: StoredTask) -> None:
+        by_key[key].record = task._state.record
+        by_key[key].task = task
 
-    def on_stored(stored_write: Write, record: bytes | None) -> None:
-        transition = by_key[stored_write.key]
-        # A result with a tiny timeout may have expired before it was read back.
-        transition.record = record or make_record(stored_write.payload or b"", transition.record)
-        transition.task = storage.codec.instance(transition.record)
+    edit_objects(storage, {key: transition.record for key, transition in by_key.items()}, choose_edit, on_stored)
 
-    writer = Writer(StoreAccess(storage), edit, timeout_s, on_stored)
-    records = [(transition.key, transition.record) for transition in transitions]
-    # With a part size, the writer splits the commit after a conflict, instead of reserving a turn for it.
-    storage._run(writer.run(records, part_size=len(records)))
+
+def _timeout_s(status: str, options: Options) -> float | None:
+    """Return the timeout of a task with a status. Only finished tasks expire."""
+    if status in (READY, RUNNING):
+        return None
+    return options.failure_timeout_s if status == FAILED else options.result_timeout_s
 
 
 def delete_results(storage: Storage, keys: Sequence[bytes]) -> None:
     """Delete successful tasks. No transition leads away from that status, so this needs no condition."""
     records = storage._run(storage.committed.read_many(keys))
-    writer = Writer(
-        StoreAccess(storage), lambda key, record, data: None if record is None else DELETE, lambda key: None
-    )
-    storage._run(writer.run(list(zip(keys, records, strict=True)), part_size=len(keys)))
+    edit_objects(storage, dict(zip(keys, records, strict=True)), lambda key, task: None if task is None else DELETION)
