@@ -30,7 +30,7 @@ keyspace_leave_out() {
     printf '%s\n' "$*" >>"${KEYSPACE_LEFT_OUT:-/dev/null}"
 }
 
-# Print "3.11" for a Python of that version; fail when the candidate does not run at all.
+# Print "3.15" for a Python of that version; fail when the candidate does not run at all.
 _keyspace_version() {
     "$1" -c 'import sys; print("%d.%d" % sys.version_info[:2])' 2>/dev/null
 }
@@ -38,13 +38,13 @@ _keyspace_version() {
 _keyspace_is_new_enough() {
     local major="${1%%.*}" minor="${1#*.}"
     [[ "$major" =~ ^[0-9]+$ && "$minor" =~ ^[0-9]+$ ]] || return 1
-    ((major > 3 || (major == 3 && minor >= 11)))
+    ((major > 3 || (major == 3 && minor >= 15)))
 }
 
-# Set `base_python` to a Python of at least 3.11 that can make virtual environments, or end with what to install.
+# Set `base_python` to a Python of at least 3.15 that can make virtual environments, or end with what to install.
 _keyspace_find_python() {
     # Later versions come last, since the dependencies may have no wheels for them yet.
-    local candidates=(python3.{15..11} python3 python3.{16..40})
+    local candidates=(python3.15 python3 python3.{16..40})
     local candidate version too_old="" without_venv=""
     if [[ -n "${PYTHON:-}" ]]; then
         candidates=("$PYTHON")
@@ -67,11 +67,11 @@ _keyspace_find_python() {
             "(or python$without_venv-venv), then run this again."
     fi
     if [[ -n "${PYTHON:-}" && -z "$too_old" ]]; then
-        keyspace_fail "PYTHON=$PYTHON does not run. Set it to a Python of at least 3.11, or leave it unset."
+        keyspace_fail "PYTHON=$PYTHON does not run. Set it to a Python of at least 3.15, or leave it unset."
     fi
-    keyspace_fail "Python 3.11 or newer is needed, and ${too_old:-no Python was found on PATH}. Install one (on Debian" \
-        "and Ubuntu: apt install python3 python3-venv; on macOS: brew install python) or set PYTHON to its path," \
-        "then run this again."
+    keyspace_fail "Python 3.15 or newer is needed, and ${too_old:-no Python was found on PATH}. Get it from python.org," \
+        "with uv (uv python install 3.15), with pyenv (pyenv install 3.15) or from conda-forge. Put it on PATH or set" \
+        "PYTHON to its path, then run this again."
 }
 
 # Set `wanted`: everything that decides whether an installation is still the right one.
@@ -80,7 +80,7 @@ _keyspace_describe_wanted() {
 import hashlib, pathlib, sys
 
 root = pathlib.Path(sys.argv[1])
-if sys.version_info < (3, 11):
+if sys.version_info < (3, 15):
     sys.exit(1)
 digest = hashlib.sha256((root / "pyproject.toml").read_bytes()).hexdigest()
 print("%d.%d" % sys.version_info[:2], digest, root)

@@ -23,7 +23,7 @@ from django_keyspace.exceptions import NotSupported
 from django_keyspace.kv import registry as models
 from django_keyspace.store import forget_store
 from django_keyspace.store.stores import registry
-from tests.support import cleanup, left_out, memory_folder, quick, wine
+from tests.support import cleanup, left_out, memory_folder, passed_tests, quick, wine
 
 if IS_WINDOWS and "WINEPREFIX" in os.environ:
     wine.limit_waits_of_event_loops()
@@ -61,9 +61,14 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    if config.getoption("quick"):
-        config.hook.pytest_deselected(items=[item for item in items if not quick.includes(item)])
-        items[:] = filter(quick.includes, items)
+    has_passed = passed_tests.read()
+    is_quick_run = config.getoption("quick")
+    selected, deselected = [], []
+    for item in items:
+        is_omitted = item.nodeid in has_passed or (is_quick_run and not quick.includes(item))
+        (deselected if is_omitted else selected).append(item)
+    config.hook.pytest_deselected(items=deselected)
+    items[:] = selected
 
 
 @pytest.hookimpl(wrapper=True)
@@ -101,6 +106,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     left_out.record(terminalreporter.stats.get("skipped", []))
+    passed_tests.record(terminalreporter.stats.get("passed", []))
 
 
 def pytest_collection_finish() -> None:

@@ -6,8 +6,8 @@ from collections.abc import Iterable
 
 import pytest
 
-COVERED_BY_OTHER_STEPS = re.compile(r"Windows|macOS|other systems|\.ci/wine|needs (Django|Python) \d")
-"""Reasons that name another system or version. All others are listed, so that a new one cannot go unnoticed."""
+COVERED_BY_OTHER_STEPS = re.compile(r"Windows|macOS|other systems|\.ci/wine")
+"""Reasons that name another system. All others are listed, so that a new one cannot go unnoticed."""
 
 
 def record(skipped: Iterable[pytest.TestReport | pytest.CollectReport]) -> None:
