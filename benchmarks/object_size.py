@@ -1,7 +1,7 @@
 """Measure how much of a store's ``max_bytes`` an object of a key-value model takes, with and without indexes.
 
 Each model fills a folder of its own until it raises ``NoSpace``. The result is a count, so a busy machine does not change it.
-On Django 6, the room of a background task is measured too.
+The room of a background task is measured too.
 """
 
 import argparse
@@ -14,7 +14,6 @@ from typing import Any
 if __name__ == "__main__":
     sys.path[0] = str(Path(__file__).resolve().parent.parent)
 
-import django
 from django.conf import settings
 from django.core.cache import caches
 from django.db import models
@@ -121,7 +120,7 @@ def main() -> None:
             object_count = fill(event_model(alias, VARIANTS[title]), payload_bytes)
             bytes_per_object[title].append(max_bytes // object_count)
             caches[alias].shutdown()
-        bytes_per_task = task_bytes("tasks") if django.VERSION >= (6, 0) else {}
+        bytes_per_task = task_bytes("tasks")
     print("| Bytes per object |", " | ".join(f"Payload of {size:,} bytes" for size in options.payload_bytes), "|")
     print("|---|" + "---:|" * len(options.payload_bytes))
     for title, row in bytes_per_object.items():

@@ -9,7 +9,7 @@ Tasks only note their start, and workers have their default flags. The table sho
 - the median time from enqueue() to the start of a task on an idle worker;
 - the share of a processor that an idle worker uses.
 
-It needs Linux, a C compiler, Django 6 and django-tasks-db.
+It needs Linux, a C compiler and django-tasks-db.
 """
 
 import argparse

@@ -10,15 +10,8 @@ BACKEND_PATH: Final = "django_keyspace.task_backend.KeyspaceBackend"
 
 
 def named_aliases() -> dict[str, Any]:
-    """Return the option ``alias``, or None, for each entry whose backend is ``KeyspaceBackend`` or a subclass.
-
-    Raises:
-        ImproperlyConfigured: an entry names the backend, but this Django has no ``django.tasks``.
-    """
-    entries = getattr(settings, "TASKS", None)
-    if not isinstance(entries, Mapping):  # before Django 6, a site may mean anything by this name
-        return {}
-    return {name: _named_alias(entry) for name, entry in entries.items() if _is_keyspace_entry(entry)}
+    """Return the option ``alias``, or None, for each entry whose backend is ``KeyspaceBackend`` or a subclass."""
+    return {name: _named_alias(entry) for name, entry in settings.TASKS.items() if _is_keyspace_entry(entry)}
 
 
 def tasks_alias() -> str | None:

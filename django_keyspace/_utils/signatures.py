@@ -6,5 +6,5 @@ from collections.abc import Callable
 
 
 def signature_of(function: Callable[..., object]) -> inspect.Signature:
-    """Like ``inspect.signature``, but an annotation may name something that was imported only for type checkers."""
+    """Like ``inspect.signature``, but an annotation may name something that is not defined."""
     return inspect.signature(function, annotation_format=Format.STRING)

@@ -14,7 +14,7 @@ from typing import Final
 from django_keyspace._platform import boot_ns, real_time_ns
 from django_keyspace.client.copy_memory import Copy, CopyMemory, CopyTable
 from django_keyspace.operations.leases import LEASE_MS, WAIT_MS, Grant, Question, Uses
-from django_keyspace.protocol.frames import LEASE_EXTRA, MISSES_EXTRA
+from django_keyspace.protocol.frames import LEASE_EXTRA
 from django_keyspace.store.records.record import deadline_of
 from django_keyspace.store.records.tag_records import Copied, is_tagged
 
@@ -53,7 +53,6 @@ class Copies:
         memory: limits their size.
         boot_ns: a clock that never goes back, and counts while the machine sleeps.
         wall_ns: the wall clock. A host that freezes its sites between requests may correct only this one.
-        node_knows: returns whether the node has announced an extra.
 
     Attributes:
         hits: the reads from memory that count in the hit ratio, and are not reported yet. The caller adds to it,
@@ -66,13 +65,11 @@ class Copies:
         memory: CopyMemory,
         boot_ns: Callable[[], int] = boot_ns,
         wall_ns: Callable[[], int] = real_time_ns,
-        node_knows: Callable[[str], bool] = lambda extra_name: True,
     ) -> None:
         self._database = database
         self._memory = memory
         self._boot_ns = boot_ns
         self._wall_ns = wall_ns
-        self._node_knows = node_knows
         self._epoch = _Epoch(0)
         self._reads_by_key: dict[bytes, int] = {}
         self._next_renewal_ns = self._next_report_ns = 0
@@ -148,8 +145,7 @@ class Copies:
         reads_by_key = counted.copy()  # another thread may still add one
         self._memory.note_uses(self._epoch, reads_by_key)
         uses = hits, list(reads_by_key), list(reads_by_key.values())
-        # A node of 0.19.0 would ignore the whole question.
-        return (*uses, misses) if misses and self._node_knows(MISSES_EXTRA) else uses
+        return (*uses, misses) if misses else uses
 
     def _count_tagged_read(self, key: bytes, is_hit: bool) -> None:
         if is_hit:

@@ -30,8 +30,8 @@ class ModelState:
 
     @property
     def fetch_mode(self) -> Any:
-        """Django 6.1's mode of loading deferred fields, which is always one object at a time."""
-        from django.db.models import FETCH_ONE  # type: ignore[attr-defined, unused-ignore]
+        """Django's mode of loading deferred fields, which is always one object at a time."""
+        from django.db.models import FETCH_ONE
 
         return FETCH_ONE
 

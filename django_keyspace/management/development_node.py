@@ -27,7 +27,7 @@ def used_databases(folder: Path) -> set[int]:
     The node may be running or stopped.
     """
     try:
-        require_permission(str(folder))  # since Python 3.14, exists() hides a missing permission
+        require_permission(str(folder))  # exists() hides a missing permission
         if not (folder / IDENTITY_FILE).exists():
             return set()
         target = target_from({"location": folder})

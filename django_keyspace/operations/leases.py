@@ -19,7 +19,7 @@ MARKS_MAX: Final = 10_000
 type Uses = tuple[int, Sequence[bytes], Sequence[int]] | tuple[int, Sequence[bytes], Sequence[int], int]
 """The reads that a client has answered from memory: the number of hits, the keys, and how often each was read.
 
-The number of reads of invalidated values follows, unless it is 0, or the node's hello lacks ``MISSES_EXTRA``.
+The number of reads of invalidated values follows, unless it is 0.
 """
 
 type Question = tuple[str, int, int, int, bool, Uses | None]

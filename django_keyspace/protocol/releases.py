@@ -9,7 +9,7 @@ from typing import Final
 
 from django_keyspace.exceptions import ProtocolError
 
-OLDEST_RELEASE: Final = "0.19.0"
+OLDEST_RELEASE: Final = "0.20.0"
 """The oldest release whose clients and nodes work with this one."""
 _MAJOR_AND_MINOR: Final = re.compile(r"([0-9]{1,9})\.([0-9]{1,9})")
 

@@ -11,7 +11,6 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from importlib.util import find_spec
 
-import django
 from django.conf import settings
 from reader.visitors import COOKIE_NAME
 
@@ -67,8 +66,7 @@ class Walk:
         self.bookmarks()
         self.names()
         self.tips()
-        if django.VERSION >= (6, 0):
-            self.preload()
+        self.preload()
         self.searches_are_limited()
         return self.timings
 

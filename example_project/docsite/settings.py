@@ -20,8 +20,6 @@ import os
 import re
 from pathlib import Path
 
-import django
-
 from docsite.secret import secret_key
 
 BASE_DIR = Path(__file__).resolve().parent.parent
@@ -77,8 +75,7 @@ CACHES = {
         "OPTIONS": {"timeout_ms": TIMEOUT_MS},
     },
 }
-if django.VERSION >= (6, 0):  # earlier ones have no django.tasks
-    TASKS = {"default": {"BACKEND": "django_keyspace.task_backend.KeyspaceBackend", "OPTIONS": {"alias": "records"}}}
+TASKS = {"default": {"BACKEND": "django_keyspace.task_backend.KeyspaceBackend", "OPTIONS": {"alias": "records"}}}
 SESSION_ENGINE = "django_keyspace.sessions"
 SESSION_CACHE_ALIAS = "records"  # a user whose session was evicted would be logged out
 SESSION_COOKIE_HTTPONLY = True

@@ -1,4 +1,4 @@
-"""Render the modules of a package in the background. ``urls.py`` offers this only on Django 6, which has ``django.tasks``."""
+"""Render the modules of a package in the background."""
 
 import contextlib
 

@@ -1,9 +1,8 @@
 """The reader's URLs."""
 
-import django
 from django.urls import path, register_converter
 
-from reader import bookmarks, names, tips, views
+from reader import bookmarks, names, tasks, tips, views
 from reader.catalogue import NAME_LENGTH_MAX
 
 
@@ -26,6 +25,7 @@ register_converter(ModuleNameConverter, "module")
 urlpatterns = [
     path("", views.index, name="index"),
     path("module/<module:name>/", views.module, name="module"),
+    path("module/<module:name>/preload/", tasks.preload, name="preload"),
     path("module/<module:name>/tip/", tips.edit_tip, name="tip"),
     path("complete/", names.complete, name="complete"),
     path("most-read/", views.most_read, name="most-read"),
@@ -35,8 +35,3 @@ urlpatterns = [
     path("bookmarks/<int:pk>/", bookmarks.bookmark, name="bookmark"),
     path("bookmarks/<int:pk>/delete/", bookmarks.delete_bookmark, name="delete-bookmark"),
 ]
-
-if django.VERSION >= (6, 0):
-    from reader import tasks
-
-    urlpatterns.append(path("module/<module:name>/preload/", tasks.preload, name="preload"))

@@ -1,8 +1,6 @@
 """``memoize`` with Django's settings, models and argument types."""
 
 import asyncio
-import builtins
-import sys
 from collections import OrderedDict, namedtuple
 from collections.abc import Iterator
 from datetime import UTC, date, datetime, timedelta
@@ -228,7 +226,6 @@ def test_a_method_that_choices_inherit_has_results_for_each_class() -> None:
     assert Labelled.badge.invalidate(Portion.SMALL)
 
 
-@pytest.mark.skipif(sys.version_info < (3, 14), reason="needs Python 3.14, which defers annotations")
 def test_annotations_may_name_what_is_not_defined() -> None:
     names: dict[str, Any] = {"cache": cache, "__name__": "shop"}
     source = "@cache.memoize()\ndef rate(day: dates.Day, unit: Unit | None = None) -> list[Later]: return [day]"
@@ -236,12 +233,11 @@ def test_annotations_may_name_what_is_not_defined() -> None:
     assert (names["rate"](1), names["rate"].cache_key(1)) == ([1], "shop.rate(day=1,unit=None)")
 
 
-@pytest.mark.skipif(sys.version_info < (3, 15), reason="needs Python 3.15")
 def test_a_frozendict_has_the_key_of_the_equal_dict() -> None:
     function = counter("filtered")
-    assert function(builtins.frozendict(a=1, b=builtins.frozendict())) == 1
+    assert function(frozendict(a=1, b=frozendict())) == 1
     assert function({"b": {}, "a": 1}) == 1
-    assert function(builtins.frozendict(a=2, b={})) == 2
+    assert function(frozendict(a=2, b={})) == 2
 
 
 def test_all_results_of_one_function_can_be_invalidated() -> None:

@@ -34,7 +34,6 @@ from tests.backend.lines import Interrupted, at_line, interrupt
 from tests.node.etcd.servers import RealEtcd, needs_etcd
 from tests.support.copies import is_from_memory, make_popular, round_trips
 from tests.support.doc_pages import codes, read, table_rows
-from tests.support.earlier_releases import release_source
 from tests.support.waiting import await_condition
 
 pytestmark = pytest.mark.node
@@ -190,23 +189,6 @@ def test_an_invalidated_copy_counts_as_a_miss(location: str, read: str) -> None:
     assert hits_and_misses_of_reads() == (50, 0)
     other.invalidate_tags("a")
     assert hits_and_misses_of_reads() == (0, 50)
-
-
-@pytest.mark.slow
-def test_a_node_of_0_19_counts_the_hits_beside_an_invalidated_copy(tmp_path: Path) -> None:
-    with running_node() as old_node:
-        old_node.stop()
-        old_node.root = release_source("1b36d98", tmp_path)
-        old_node.start()
-        cache, other = connect(old_node.location)
-        other.set("tagged", 1, tags=["a"])
-        other.set("plain", 1)
-        make_popular(cache, lambda: (cache.get("tagged"), cache.get("plain")))
-        other.invalidate_tags("a")
-        before = cache.status()
-        for _ in range(50):
-            assert (cache.get("tagged"), cache.get("plain")) == (None, 1)
-        assert cache.status()["hits"] - before["hits"] == 50
 
 
 async def start_waiting_write(location: str) -> tuple[KeyspaceCache, asyncio.Task[Any]]:

@@ -14,7 +14,6 @@ pytestmark = pytest.mark.skipif(
 
 
 def test_a_folder_has_every_figure() -> None:
-    pytest.importorskip("django.tasks")
     flags = ["--only=folder", "--tasks=10", "--workers=2", "--samples=2", "--idle-seconds=0.5"]
     done = subprocess.run([sys.executable, tasks.__file__, *flags], capture_output=True, text=True, timeout=120)
     assert done.returncode == 0, done.stderr

@@ -167,8 +167,6 @@ def test_a_saved_group_outlasts_its_chord(app: Any) -> None:
 
 def test_an_unfinished_chord_can_outlive_other_results(app: Any) -> None:
     app.conf.update(result_expires=600, result_chord_expires=86_400)
-    if not hasattr(app.backend, "chord_expires"):
-        pytest.skip("This release of Celery lacks the setting.")
     start_chord(app, 2)
     job, _ = take_jobs(app)
     app.backend.mark_as_done(job.id, 1, job)
@@ -180,8 +178,6 @@ def test_an_unfinished_chord_can_outlive_other_results(app: Any) -> None:
 def patient_app(request: pytest.FixtureRequest, app: Any) -> Any:
     """An app that keeps results for 600 seconds, and unfinished chords for longer."""
     app.conf.update(result_expires=600, result_chord_expires=request.param)
-    if not hasattr(app.backend, "chord_expires"):
-        pytest.skip("This release of Celery lacks the setting.")
     return app
 
 

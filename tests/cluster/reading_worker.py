@@ -1,4 +1,4 @@
-"""A worker of whichever release is on its path: ``python -P reading_worker.py LOCATION LEVEL BOARD NUMBER``.
+"""A worker of whichever release is on its path: ``python -P reading_worker.py LOCATION BOARD NUMBER``.
 
 Each worker counts in a key of its own, and notes each acknowledged count in the *board*, a file that all of them share.
 A read of any worker's key must return at least the count that the board had before the read.
@@ -39,10 +39,10 @@ class CountingEngine:
 
 
 class Worker:
-    def __init__(self, location: str, level: str, board: memoryview, number: int) -> None:
+    def __init__(self, location: str, board: memoryview, number: int) -> None:
         from django_keyspace.backend import KeyspaceCache
 
-        options = {"timeout_ms": 60_000, "leader_timeout_ms": 60_000, "consistency": level}
+        options = {"timeout_ms": 60_000, "leader_timeout_ms": 60_000}
         self._cache = KeyspaceCache(location, {"TIMEOUT": None, "OPTIONS": options})
         self._board = board
         self._number = number
@@ -80,11 +80,11 @@ class Worker:
 
 
 def main() -> None:
-    location, level, board_path, number = sys.argv[1:]
+    location, board_path, number = sys.argv[1:]
     settings.configure(SECRET_KEY="x" * 50)
     with open(board_path, "r+b") as file:
         board = memoryview(mmap.mmap(file.fileno(), 0)).cast("q")
-    worker = Worker(location, level, board, int(number))
+    worker = Worker(location, board, int(number))
     stop = threading.Event()
     thread = threading.Thread(target=worker.run, args=(stop,))
     thread.start()

@@ -17,7 +17,7 @@ from django_keyspace.node import process as node_process
 from django_keyspace.testing import running_cluster, running_node
 from django_keyspace.testing.cluster import await_found
 from tests.cluster.upgrading import await_caught_up, digests, hand_over, restart, writing
-from tests.support.earlier_releases import release_source
+from tests.support.earlier_releases import LAST_RELEASE, release_source
 
 from .conftest import SECRET
 from .helpers import await_log, await_true
@@ -25,9 +25,8 @@ from .releases import OURS
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.node, pytest.mark.slow, pytest.mark.timeout(300)]
 
-LAST_RELEASE = "1b36d98"
-REFUSED_RELEASE = "805460b"
-REFUSAL = "runs django-keyspace 0.18.0, but the other side works only with 0.19.0 or later. Upgrade all sites and nodes"
+REFUSED_RELEASE = "1b36d98"
+REFUSAL = "runs django-keyspace 0.19.0, but the other side works only with 0.20.0 or later. Upgrade all sites and nodes"
 SITE = """
 import sys, django
 from django.conf import settings
@@ -100,18 +99,6 @@ def test_an_older_member_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPa
         assert [member["name"] for member in members if not member["is_connected"]] == [old.node_id]
 
 
-def test_a_member_with_lease_drift_max_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(node_process, "PACKAGE_ROOT", release_source(LAST_RELEASE, tmp_path))
-    (tmp_path / "node.toml").write_text("lease_drift_max = 0.1")
-    with running_cluster(3, secret=SECRET, config=tmp_path / "node.toml") as cluster:
-        node = cluster.followers()[0]
-        node.stop()
-        (tmp_path / "node.toml").write_text("")
-        node.root = OURS
-        node.start()
-        await_log(cluster, node.node_id, "runs with --lease-drift-max, which was removed after 0.19.0. Restart all")
-
-
 def test_an_older_site_and_an_older_node_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     older = release_source(REFUSED_RELEASE, tmp_path)
     with running_node() as node:
@@ -144,7 +131,7 @@ def test_members_of_this_release_and_the_last_elect_each_other(tmp_path: Path, m
 
 
 class Workers:
-    """Processes of ``reading_worker.py``: a safe one of each release, and one that still sends the level ``lease``."""
+    """Processes of ``reading_worker.py``: one of each release."""
 
     def __init__(self, processes: list[subprocess.Popen[str]]) -> None:
         self._processes = processes
@@ -155,13 +142,13 @@ class Workers:
         return [json.loads(process.stdout.readline()) for process in self._processes]
 
     def await_traffic(self) -> None:
-        """Wait until each worker has written twice more, and the safe ones have read from memory."""
+        """Wait until each worker has written twice more, and has read from memory."""
         before = self.statistics()
 
         def has_passed() -> bool:
             pairs = list(zip(before, self.statistics(), strict=True))
             have_written = all(now["writes"] >= then["writes"] + 2 for then, now in pairs)
-            return have_written and all(now["from_memory"] > then["from_memory"] + 100 for then, now in pairs[:2])
+            return have_written and all(now["from_memory"] > then["from_memory"] + 100 for then, now in pairs)
 
         await_true(has_passed, "the workers do not write, or do not read from memory")
 
@@ -169,20 +156,20 @@ class Workers:
         """End the workers, and check that no call has failed, no read was stale, and no write was lost."""
         results = [json.loads(process.communicate("", timeout=90)[0]) for process in self._processes]
         print(results)
-        assert [result["errors"] for result in results] == [[], [], []]
+        assert [result["errors"] for result in results] == [[], []]
         cache = KeyspaceCache(location, {"OPTIONS": {"timeout_ms": 60_000}})
-        assert [cache.get(f"count:{number}") for number in range(3)] == [result["writes"] for result in results]
+        assert [cache.get(f"count:{number}") for number in range(2)] == [result["writes"] for result in results]
 
 
 @contextmanager
 def working(location: str, earlier: Path, folder: Path) -> Iterator[Workers]:
     board = folder / "board"
-    board.write_bytes(bytes(3 * 8))
+    board.write_bytes(bytes(2 * 8))
     program = Path(__file__).with_name("reading_worker.py")
     processes = []
     with ExitStack() as stack:
-        for number, (root, level) in enumerate([(OURS, "safe"), (earlier, "safe"), (earlier, "lease")]):
-            command = [sys.executable, "-P", program, location, level, board, str(number)]
+        for number, root in enumerate([OURS, earlier]):
+            command = [sys.executable, "-P", program, location, board, str(number)]
             environment = node_process.node_environment(root)
             pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
             processes.append(stack.enter_context(subprocess.Popen(command, env=environment, **pipes)))

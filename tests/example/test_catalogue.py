@@ -75,9 +75,7 @@ def test_the_list_names_standard_and_installed_modules_once(site):
     assert by_name["json"].group == "Data formats"
     assert by_name["json"].synopsis.startswith("JSON")
     assert by_name["django"].group == "Installed packages"
-    assert by_name["django"].origin.lower().startswith("django 5") or by_name["django"].origin.lower().startswith(
-        "django 6"
-    )
+    assert by_name["django"].origin.lower().startswith("django ")
     assert not {"antigravity", "this", "idlelib", "turtle", "_thread"} & set(names)
 
 

@@ -1,25 +1,20 @@
-"""The site's background task. Before Django 6, the site does without it."""
+"""The site's background task."""
 
 import re
 import signal
 
-import django
-import pytest
-
 from tests.example.demo_process import running_demo
 from tests.support.waiting import await_condition
 
-HAS_TASKS = django.VERSION >= (6, 0)
 PATH = "/module/json/preload/"
 
 
-def test_only_packages_offer_it_and_only_with_django_6(browser):
-    assert (PATH in browser.get("/module/json/").text) == HAS_TASKS
+def test_only_packages_offer_it(browser):
+    assert PATH in browser.get("/module/json/").text
     assert "/preload/" not in browser.get("/module/stat/").text
     assert browser.get("/module/nonsense/preload/").status_code == 404
 
 
-@pytest.mark.skipif(not HAS_TASKS, reason="needs Django 6")
 def test_the_demos_worker_renders_a_package_and_ends_with_the_demo(tmp_path):
     from demo.browser import Browser
 

@@ -125,14 +125,8 @@ def bag(results: Any) -> list[str]:
     return sorted(map(repr, plain(results)))
 
 
-def counted(results: Any) -> int:
-    """Before Django 6.1, the ORM's ``count()`` overlooks the groups that an order adds."""
-    is_grouped_table = results.model is Table and results.query.group_by is not None
-    return len(results) if is_grouped_table else results.count()
-
-
 NAMES = vars(lookups) | vars(models) | vars(functions)
-NAMES |= {"Decimal": Decimal, "KT": KT, "ZoneInfo": ZoneInfo, "bag": bag, "counted": counted}
+NAMES |= {"Decimal": Decimal, "KT": KT, "ZoneInfo": ZoneInfo, "bag": bag}
 NAMES |= {"CentsField": CentsField, "StarsField": StarsField, "Options": Options}
 
 

@@ -300,7 +300,7 @@ class Chain:
     # ------------------------------------------------------------------------------------------- statements
 
     def read(self) -> str:
-        """Return a statement that reads. ``bag()`` ignores the order, and ``counted()`` calls ``count()``."""
+        """Return a statement that reads. ``bag()`` ignores the order."""
         steps = [self.annotate, self.annotate, self.filter, self.filter, self.group, self.values, self.annotate_total]
         for _ in range(self.chance.randint(1, 5)):
             self.chance.choice(steps)()
@@ -312,7 +312,7 @@ class Chain:
             self.text += self.fill("<slice>", {})
         ending = self.chance.random()
         if ending < 0.15:
-            return f"counted({self.text})"
+            return f"{self.text}.count()"
         if ending < 0.3 and is_sliced and self.has_values:  # another field would divide the groups, and leave ties
             return f"{self.text}.aggregate(y=Count('{self.chance.choice(list(self.selected))}', distinct=True))"
         if ending < 0.3:

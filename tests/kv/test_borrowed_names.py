@@ -10,7 +10,6 @@ from itertools import product
 from pathlib import Path
 from typing import Any
 
-import django
 import pytest
 from django.contrib.contenttypes.models import ContentType
 from django.core import checks
@@ -113,13 +112,9 @@ def test_an_incomplete_key_makes_no_objects_equal(define: Define) -> None:
         hash(model(a=1))
 
 
-def test_in_bulk_after_values(define: Define, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_in_bulk_after_values(define: Define) -> None:
     things = define(code=f.TextField(unique=True), n=f.IntegerField()).objects
     things.create(code="a", n=5)
-    if django.VERSION < (6, 1):
-        with pytest.raises(TypeError):
-            things.values().in_bulk()
-        monkeypatch.setattr("django_keyspace.kv.queryset.IN_BULK_TAKES_VALUES", True)
     assert things.values().in_bulk() == {1: {"id": 1, "code": "a", "n": 5}}
     assert things.values("n").in_bulk([1, 2]) == {1: {"n": 5}}
     assert things.values_list("n", "code").in_bulk(field_name="code") == {"a": (5, "a")}

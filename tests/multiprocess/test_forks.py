@@ -12,11 +12,6 @@ import pytest
 
 from tests.multiprocess.fleet import ROOT
 
-child_hooks_only = pytest.mark.skipif(
-    sys.version_info >= (3, 13), reason="Python itself aborts if it is told of a fork only in the child"
-)
-UWSGI = pytest.param("uwsgi", marks=child_hooks_only)
-
 
 @pytest.mark.stress
 @pytest.mark.exhaustive
@@ -30,7 +25,7 @@ def test_fork_storm_with_busy_threads_counts_exactly_and_leaves_the_reader_table
     assert (told["slots"], told["stale"]) == (0, 0)
 
 
-@pytest.mark.parametrize("how", ["os", "c", UWSGI])
+@pytest.mark.parametrize("how", ["os", "c"])
 def test_child_of_a_quiet_fork_opens_the_store_for_itself(fleet, folder, how):
     told = fleet.run("forking.fork_quietly", folder=folder, how=how)
 
@@ -38,9 +33,8 @@ def test_child_of_a_quiet_fork_opens_the_store_for_itself(fleet, folder, how):
     assert told == counts
 
 
-@pytest.mark.parametrize("how", ["c", UWSGI])
-def test_child_of_an_unannounced_fork_in_mid_transaction_refuses_and_keeps_refusing(fleet, folder, how):
-    told = fleet.run("forking.fork_busily", folder=folder, how=how)
+def test_child_of_an_unannounced_fork_in_mid_transaction_refuses_and_keeps_refusing(fleet, folder):
+    told = fleet.run("forking.fork_busily", folder=folder, how="c")
 
     assert told["told"] == ["1 2 read", "UnsafeFork UnsafeFork UnsafeFork", "3 4 read"]
     assert told["warned"] == []
@@ -56,16 +50,10 @@ def test_fork_waits_for_a_transaction_a_bounded_time_and_warns_with_its_name(fle
 
 
 @pytest.mark.exhaustive
-@child_hooks_only
 def test_threads_of_an_unannounced_child_open_the_store_once(fleet, folder):
     told = fleet.run("forking.fork_and_use_in_threads", folder=folder)
 
     assert told == {"told": ["done"] * 20, "counted": 20 * 80}
-
-
-@child_hooks_only
-def test_refused_child_can_end_normally(fleet, folder):
-    assert fleet.run("forking.leave_normally", folder=folder) == {"code": 0, "after": "1 2 read"}
 
 
 @pytest.mark.stress

@@ -18,7 +18,7 @@ class Site:
     def __init__(self, root: Path, *, has_model: bool, settings: str = "") -> None:
         self.root, self.has_model = root, has_model
         root.mkdir(parents=True, exist_ok=True)
-        # Not inside the site, whose path is long. From Python 3.14, "test --parallel" puts a socket in this folder,
+        # Not inside the site, whose path is long. "test --parallel" puts a socket in this folder,
         # and a socket's path is limited to about 100 bytes.
         self.temporary = Path(tempfile.mkdtemp(prefix="site-"))
         weakref.finalize(self, shutil.rmtree, self.temporary, ignore_errors=True)

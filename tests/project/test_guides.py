@@ -2,7 +2,6 @@
 
 from pathlib import Path
 
-import django
 import pytest
 
 from django_keyspace._platform import IS_WINDOWS
@@ -84,7 +83,6 @@ sign_up("bob")
 """
 
 
-@pytest.mark.skipif(django.VERSION < (6, 0), reason="django.tasks needs Django 6")
 def test_the_job_of_the_readme_commits_with_its_player(tmp_path: Path) -> None:
     settings, tasks = examples("README.md")
     site = Site(tmp_path, has_model=True, settings=settings)

@@ -11,7 +11,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 
-import django
 import pytest
 
 from tests.project.reader import PAGE, SECTIONS, Reader
@@ -156,7 +155,6 @@ def operate(reader: Reader) -> None:
 @pytest.mark.node
 @pytest.mark.timeout(600)
 @pytest.mark.skipif(sys.platform == "win32", reason="the guide deploys to Linux")
-@pytest.mark.skipif(django.VERSION < (6, 0), reason="django.tasks needs Django 6")
 def test_the_guide_from_start_to_end(reader: Reader) -> None:
     develop(reader)
     operate(reader)

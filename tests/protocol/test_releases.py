@@ -25,9 +25,9 @@ def parsed(sender: str, **fields: Any) -> Any:
 
 
 @pytest.mark.parametrize("sender", HELLOS)
-@pytest.mark.parametrize("release", ["0.1.0", "0.2.0", "0.18.0", "0.18.7.dev1"])
+@pytest.mark.parametrize("release", ["0.1.0", "0.2.0", "0.19.0", "0.19.7.dev1"])
 def test_an_old_release_is_refused_with_the_upgrade_step(sender: str, release: str) -> None:
-    with pytest.raises(ProtocolError, match=f"{sender} runs django-keyspace {release}.* to 0.19.0 first"):
+    with pytest.raises(ProtocolError, match=f"{sender} runs django-keyspace {release}.* to 0.20.0 first"):
         parsed(sender, release=release)
 
 
@@ -40,12 +40,6 @@ def test_other_releases_are_accepted(sender: str, release: str) -> None:
 def test_a_member_announces_that_it_waits_for_read_leases() -> None:
     _, _, fields = HELLOS["Node n2"].message()
     assert fields["has_leases"] is True
-
-
-def test_a_member_that_still_has_lease_drift_max_is_refused() -> None:
-    assert parsed("Node n2", lease=(0, 0)) == HELLOS["Node n2"]
-    with pytest.raises(ProtocolError, match=r"Node n2 runs with --lease-drift-max.*Restart all members together"):
-        parsed("Node n2", lease=(100_000, 1000))
 
 
 def test_a_sync_rule_of_a_later_release_counts_as_the_strictest() -> None:

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+LAST_RELEASE = "52e28a3"
 RELEASES = ("2bc8f1f", "c885a83")
 
 

@@ -1,4 +1,4 @@
-"""A site with the task backend. All but ``test_other_sites.py`` is skipped before Django 6."""
+"""A site with the task backend."""
 
 import os
 import subprocess
@@ -15,7 +15,7 @@ from tests.support.doc_pages import ROOT
 from tests.support.waiting import await_condition
 
 BACKEND = "django_keyspace.task_backend.KeyspaceBackend"
-# The search for doctests would import these, but they need Django 6 or a site.
+# The search for doctests would import these, but they need a site.
 collect_ignore = ["admin_cases.py", "admin_site.py", "shop.py", "stepping.py", "subclass.py"]
 
 

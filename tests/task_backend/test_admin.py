@@ -7,9 +7,6 @@ from pathlib import Path
 
 import pytest
 
-pytest.importorskip("django.tasks")
-
-
 from tests.support.doc_pages import ROOT
 
 

@@ -6,9 +6,6 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
-
-pytest.importorskip("django.tasks")
-
 from django.core.cache import caches
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import CommandError, call_command

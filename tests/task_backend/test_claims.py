@@ -5,9 +5,6 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
-
-pytest.importorskip("django.tasks")
-
 from django.utils import timezone
 
 from django_keyspace import kv

@@ -4,10 +4,6 @@ import os
 from typing import Any
 
 import pytest
-
-pytest.importorskip("django.tasks")
-
-
 from django.core.cache import caches
 
 from django_keyspace.exceptions import NoSpace

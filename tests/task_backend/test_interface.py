@@ -11,9 +11,6 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
-
-pytest.importorskip("django.tasks")
-
 from django.db import transaction
 from django.tasks import default_task_backend
 from django.tasks.exceptions import TaskResultDoesNotExist, TaskResultMismatch

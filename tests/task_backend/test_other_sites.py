@@ -1,17 +1,12 @@
-"""Sites without the backend see nothing of it, and Django 5.2 gets a clear error."""
+"""Sites without the backend see nothing of it."""
 
 import subprocess
 import sys
 from importlib.util import find_spec
 
-import django
 import pytest
-from django.core.management import CommandError, call_command
 
 from tests.support.doc_pages import ROOT
-from tests.task_backend.conftest import BACKEND
-
-HAS_TASKS = django.VERSION >= (6, 0)
 
 
 def set_up_site(backend: str, then: str) -> subprocess.CompletedProcess[str]:
@@ -36,16 +31,7 @@ def test_a_site_with_another_backend_imports_neither_that_nor_ours() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not HAS_TASKS, reason="needs Django 6")
 def test_importing_retry_defines_no_model() -> None:
     then = "from django_keyspace.task_backend import retry; from django_keyspace import kv; print(kv.get_models())"
     done = set_up_site("django.tasks.backends.dummy.DummyBackend", then)
     assert done.stdout == "[]\n", done.stderr
-
-
-@pytest.mark.slow
-@pytest.mark.skipif(HAS_TASKS, reason="needs Django 5.2")
-def test_django_5_is_told_what_it_lacks() -> None:
-    assert "ImproperlyConfigured: django_keyspace.task_backend needs django.tasks" in set_up_site(BACKEND, "").stderr
-    with pytest.raises(CommandError, match="Upgrade Django"):
-        call_command("keyspace_worker")

@@ -7,9 +7,6 @@ from typing import Any
 
 import pytest
 
-pytest.importorskip("django.tasks")
-
-
 from django_keyspace.exceptions import InvalidArgument, ValueTooLarge
 from django_keyspace.task_backend import retry, run_tasks
 from tests.task_backend.conftest import Site, status_of

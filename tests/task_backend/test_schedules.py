@@ -7,9 +7,6 @@ from typing import Any
 
 import pytest
 
-pytest.importorskip("django.tasks")
-
-
 from django_keyspace.task_backend import run_tasks
 from tests.task_backend.conftest import Site
 from tests.task_backend.stepping import new_upkeep

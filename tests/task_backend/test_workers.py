@@ -5,9 +5,6 @@ from typing import Any
 
 import pytest
 
-pytest.importorskip("django.tasks")
-
-
 from django_keyspace import kv
 from django_keyspace.task_backend import WorkerLost
 from django_keyspace.testing import running_cluster, running_node

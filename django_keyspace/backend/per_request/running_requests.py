@@ -6,9 +6,7 @@ A request is one mutable object, which the tasks and threads that inherit its co
 import functools
 from contextvars import ContextVar
 from typing import Final
-from weakref import WeakKeyDictionary
 
-from asgiref.sync import SyncToAsync
 from django.core.signals import request_finished, request_started
 
 from django_keyspace._platform import register_at_fork
@@ -36,9 +34,6 @@ class RunningRequest:
 
 
 _own_request: Final[ContextVar[RunningRequest | None]] = ContextVar("django_keyspace_request", default=None)
-# Under ASGI, Django 5.2 runs receivers in a copy of the request's context. Both have the request's ThreadSensitiveContext.
-_asgi_context: Final[ContextVar[object]] = getattr(SyncToAsync, "thread_sensitive_context", ContextVar("unset"))
-_asgi_requests: Final[WeakKeyDictionary[object, RunningRequest]] = WeakKeyDictionary()
 
 
 @functools.cache
@@ -52,26 +47,16 @@ def watch() -> None:
 def current() -> RunningRequest | None:
     """Return the running request of this thread or task, or None."""
     request = _own_request.get()
-    if request is not None and request.is_running:
-        return request
-    context = _asgi_context.get(None)
-    if context is None:
-        return None
-    request = _asgi_requests.get(context)
     return request if request is not None and request.is_running else None
 
 
-def _start(scope: object = None, **details: object) -> None:
-    """Receive ``request_started``, and make a new request the current one. Only ASGI sends a ``scope``."""
+def _start(**details: object) -> None:
+    """Receive ``request_started``, and make a new request the current one."""
     _finish()  # a server may have failed to close the previous response
-    request = RunningRequest()
-    _own_request.set(request)
-    if scope is not None and (context := _asgi_context.get(None)) is not None:
-        # A server may leak a context into the connection's next request. The first one's tasks must not join that request.
-        _asgi_requests.setdefault(context, request)
+    _own_request.set(RunningRequest())
 
 
 def _finish(**details: object) -> None:
-    """End the current request. Under ASGI, the context variable and ``_asgi_requests`` may each hold one."""
-    while (request := current()) is not None:
+    """End the current request."""
+    if (request := current()) is not None:
         request.is_running = False

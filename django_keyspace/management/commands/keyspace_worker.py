@@ -5,7 +5,6 @@ import logging
 from collections.abc import Collection, Iterator
 from typing import Final
 
-from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import CommandError, CommandParser
 
 from django_keyspace._utils.units import checked_integer
@@ -48,10 +47,8 @@ class Command(KeyspaceCommand):
             raise CommandError(f"--interval must be from 0 to {_INTERVAL_MAX_S:,} seconds, not {options['interval']}.")
         if options["max_tasks"] is not None:
             checked_integer("--max-tasks", options["max_tasks"], least=1, then=".")
-        try:
-            from django_keyspace.task_backend.backend import keyspace_backend
-        except ImproperlyConfigured as error:
-            raise CommandError(str(error)) from error
+        from django_keyspace.task_backend.backend import keyspace_backend
+
         backend = keyspace_backend(options["backend"])
         backend_options = backend._options
         from django_keyspace.task_backend.worker import Worker

@@ -16,11 +16,9 @@ from django_keyspace.node.log.commit_log import UNKNOWN_AGE_MS, Ready, View
 from django_keyspace.node.log.pending_reads import Batch, Readable, StoreView, WaitingReads
 from django_keyspace.node.settings.runtime_settings import RuntimeSettings
 from django_keyspace.operations import Call
-from django_keyspace.operations.arguments import FORMER_LEVEL
 from django_keyspace.operations.provisional import Claim, TermReport
 from django_keyspace.operations.results import Members
 
-_CONFIRMED_LEVELS: Final = ("safe", FORMER_LEVEL)
 BEHIND_MS: Final = 3_000
 """A member whose copy is this stale is no longer caught up."""
 BEHIND_ELECTIONS: Final = 3
@@ -119,7 +117,7 @@ class LogReads(ABC):
 
     def at_once(self, level: str, min_index: int = 0, max_staleness_ms: int | None = None) -> View | None:
         """See :meth:`Reads.at_once`."""
-        if level in _CONFIRMED_LEVELS or not self._driver.can_read:
+        if level == "safe" or not self._driver.can_read:
             return None
         self._driver.hurry()
         age_ms = self.age_ms
@@ -139,7 +137,7 @@ class LogReads(ABC):
         if (view := self.at_once(level, min_index, max_staleness_ms)) is not None:
             ready(view)
         # The remaining branches deal with the reasons for which at_once() has no view.
-        elif level in _CONFIRMED_LEVELS:
+        elif level == "safe":
             # Wait for the cluster's confirmation.
             self._gather(ready)
         elif not self._driver.can_read:

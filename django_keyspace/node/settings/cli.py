@@ -40,8 +40,6 @@ from django_keyspace.store.options import MAX_BYTES_DEFAULT
 ETCD_PASSWORD_VARIABLE: Final = "KEYSPACE_ETCD_PASSWORD"
 LISTEN_DEFAULT: Final = f"127.0.0.1:{PORT_DEFAULT}"
 _BOOLEANS: Final = ("true", "false")
-_REMOVED_WORD: Final = "lease_drift_max"
-"""A setting of release 0.19.0, which is refused with its upgrade step."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -317,20 +315,10 @@ def add_arguments(parser: argparse.ArgumentParser, defaults: Mapping[str, Any] |
         action="store_true",
         help="Validate the configuration, certificates and scripts without touching the data, and exit.",
     )
-    parser.add_argument("--lease-drift-max", dest=_REMOVED_WORD, help=argparse.SUPPRESS)
-
-
-def _removed_setting_error(spelling: str) -> ConfigurationError:
-    return ConfigurationError(
-        f"{spelling} was removed, with the consistency level 'lease'. Delete it. If members of 0.19.0 still run with it, "
-        "restart them all together without it before you upgrade them."
-    )
 
 
 def lower_words(defaults: Mapping[str, Any] | None) -> dict[str, Any]:
     """Return the site's settings with lower-case names. Raises :class:`ConfigurationError` for an unknown name."""
-    if _REMOVED_WORD.upper() in (defaults or {}):
-        raise _removed_setting_error(f"The setting {_REMOVED_WORD.upper()}")
     words = {row.word.upper(): row.word for row in FLAGS}
     unknown = [name for name in defaults or {} if name not in words]
     if unknown:
@@ -494,8 +482,6 @@ def _merged_values(options: Mapping[str, Any], defaults: Mapping[str, Any] | Non
     Raises:
         ConfigurationError: a value has the wrong type, or the node lacks a name or a data folder.
     """
-    if options.get(_REMOVED_WORD) is not None:
-        raise _removed_setting_error("--lease-drift-max")
     values: dict[str, Any] = {flag.word: flag.default for flag in FLAGS} | lower_words(defaults)
     if options.get("config"):
         values |= _read_toml(str(options["config"]))
@@ -533,8 +519,6 @@ def _read_toml(path: str) -> dict[str, Any]:
         values = tomllib.loads(read_text(path, "The configuration file"))
     except tomllib.TOMLDecodeError as error:
         raise ConfigurationError(f"The configuration file {path} is not TOML: {error}.") from error
-    if _REMOVED_WORD in values:
-        raise _removed_setting_error(f"The setting {_REMOVED_WORD} in {path}")
     unknown = sorted(set(values) - flag_names)
     if unknown:
         raise ConfigurationError(

@@ -3,7 +3,6 @@
 The bytes may be a visitor's upload, of which a few hundred kilobytes can expand to gigabytes.
 """
 
-import contextlib
 import io
 import logging
 import zlib
@@ -15,14 +14,14 @@ logger = logging.getLogger("django_keyspace.import")
 
 _PIECE_BYTES: Final = 256 * 1024
 _LIBRARIES: Final = {
-    b"\x78": ("zlib",),
-    b"\x1f\x8b": ("gzip",),
-    b"BZh": ("bz2",),
-    b"\xfd7zXZ\0": ("lzma",),
-    b"\x04\x22\x4d\x18": ("lz4.frame",),
-    b"\x28\xb5\x2f\xfd": ("compression.zstd", "backports.zstd"),
+    b"\x78": "zlib",
+    b"\x1f\x8b": "gzip",
+    b"BZh": "bz2",
+    b"\xfd7zXZ\0": "lzma",
+    b"\x04\x22\x4d\x18": "lz4.frame",
+    b"\x28\xb5\x2f\xfd": "compression.zstd",
 }
-"""The magic bytes of each format, with the modules that can read it."""
+"""The magic bytes of each format, with the module that can read it."""
 
 
 class Content(NamedTuple):
@@ -39,7 +38,7 @@ class Content(NamedTuple):
 
 def decompress(payload: bytes, limit_bytes: int) -> Content:
     """Decompress bytes that begin like a known format. Other bytes, and damaged ones, are returned unchanged."""
-    library = _first_installed(_libraries_for(payload))
+    library = _installed(_library_for(payload))
     if library is None:
         return Content(payload)
     try:
@@ -53,22 +52,24 @@ def decompress(payload: bytes, limit_bytes: int) -> Content:
 
 def lacks_library(payload: bytes) -> bool:
     """Return whether bytes begin like a format whose library is not installed."""
-    names = _libraries_for(payload)
-    return bool(names) and _first_installed(names) is None
+    name = _library_for(payload)
+    return name is not None and _installed(name) is None
 
 
-def _libraries_for(payload: bytes) -> tuple[str, ...]:
-    for magic, names in _LIBRARIES.items():
+def _library_for(payload: bytes) -> str | None:
+    for magic, name in _LIBRARIES.items():
         if payload.startswith(magic):
-            return names
-    return ()
-
-
-def _first_installed(names: tuple[str, ...]) -> ModuleType | None:
-    for name in names:
-        with contextlib.suppress(ImportError):
-            return import_module(name)
+            return name
     return None
+
+
+def _installed(name: str | None) -> ModuleType | None:
+    if name is None:
+        return None
+    try:
+        return import_module(name)
+    except ImportError:  # lz4 is an extra, and Python can be built without the others
+        return None
 
 
 def _read_zlib(payload: bytes, limit_bytes: int) -> Content:

@@ -28,7 +28,7 @@ from django_keyspace.tools.importers.compression import Content, decompress, lac
 
 PICKLED: Final = "pickles, which --trust-pickles loads"
 TEXT_PICKLED: Final = "pickles that could also be text, which --load-text-pickles loads"
-NO_DECOMPRESSOR: Final = "compressed values, which need the extra lz4 or zstd"
+NO_DECOMPRESSOR: Final = "compressed values, which need the extra lz4, or a Python that was built with their format"
 UNREADABLE: Final = "pickles that cannot be loaded here"
 SESSION: Final = "sessions in a form that cannot be read here"
 SESSION_KEY: Final = b"django.contrib.sessions."

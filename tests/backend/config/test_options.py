@@ -119,22 +119,6 @@ NOT_DEFAULT = {
 }  # fmt: skip
 
 
-@pytest.mark.parametrize("location", ["/x", "keyspace://h:1"])
-@pytest.mark.parametrize(
-    ("options", "message"),
-    [
-        ({"consistency": "request"}, "level 'request' was removed. Delete 'consistency' and any 'max_staleness_ms'"),
-        ({"CONSISTENCY": "lease"}, "level 'lease' was removed. Delete 'consistency'"),
-        ({"request_check": "safe"}, "'request_check' was removed.* Delete it"),
-        ({"REQUEST_CHECK": "safe"}, "'request_check' was removed"),
-        ({"consistency": "request", "request_check": "lease"}, "'request' was removed.*'request_check' was removed"),
-    ],
-)
-def test_a_removed_setting_is_refused_with_its_upgrade_step(location: str, options: dict, message: str) -> None:
-    with pytest.raises(ConfigurationError, match=message):
-        conf.read_config(location, options)
-
-
 @pytest.mark.parametrize("name", OPTIONS)
 def test_no_option_is_ignored(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(conf, "require_local_reads", lambda: None)  # Windows has none

@@ -129,15 +129,6 @@ def test_other_encoded_values_read_back(cache, client, value):
     assert cache.get("a") == value
 
 
-def test_old_versions_of_redis_py(store_folder, monkeypatch):
-    cache = DjangoRedisCache(store_folder, {})
-    monkeypatch.setattr(redis, "__version__", "3.5.3")
-    with pytest.raises(NotSupported, match=r"redis-py 4 or later, not 3\.5\.3"):
-        cache.client.get_client()
-    monkeypatch.setattr(redis, "__version__", "4.6.0")
-    assert "protocol" not in cache.client.get_client().connection_pool.connection_kwargs
-
-
 def test_get_redis_connection_names_the_backend_that_has_a_client(store_folder):
     alias = {"BACKEND": "django_keyspace.backend.KeyspaceCache", "LOCATION": store_folder}
     with override_settings(CACHES={"default": alias}):

@@ -8,7 +8,6 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from asgiref.sync import ThreadSensitiveContext
 from django.core.handlers.asgi import ASGIHandler
 from django.core.handlers.wsgi import WSGIHandler
 from django.http import HttpResponse
@@ -64,13 +63,8 @@ def test_djangos_handlers_begin_and_end_a_request(settings: Any, server: str) ->
 
 
 def test_a_task_does_not_join_a_later_request_of_its_connection() -> None:
-    async def serve() -> None:
-        async with ThreadSensitiveContext():  # uvicorn can pass a request's context on to the connection's next request
-            contextvars.copy_context().run(running_requests._start, scope={})
-            task = contextvars.copy_context()
-            assert task.run(running_requests.current) is not None
-            running_requests._finish()
-            contextvars.copy_context().run(running_requests._start, scope={})
-            assert task.run(running_requests.current) is None
-
-    asyncio.run(serve())
+    running_requests._start()
+    task = contextvars.copy_context()
+    assert task.run(running_requests.current) is not None
+    running_requests._start()  # uvicorn can pass a request's context on to the connection's next request
+    assert task.run(running_requests.current) is None

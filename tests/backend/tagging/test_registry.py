@@ -245,8 +245,6 @@ def test_a_deletion_that_failed_invalidates_when_it_is_repeated(site: Any) -> No
 
 @pytest.mark.parametrize("action", ["by hand", "DB_CASCADE"])
 def test_the_databases_own_cascades_are_followed(create_tables: Any, action: str) -> None:
-    if action != "by hand" and not hasattr(models, action):
-        pytest.skip("needs Django 6.1")
     cascade, set_null = (models.DO_NOTHING,) * 2 if action == "by hand" else (models.DB_CASCADE, models.DB_SET_NULL)
     with isolate_apps(APP):
         disk = model("Disk")

@@ -10,7 +10,7 @@ from typing import Any
 import django.core.exceptions
 import pytest
 from django.core.cache import caches
-from django.db import DatabaseError, IntegrityError
+from django.db import IntegrityError
 from django.db import models as f
 
 from django_keyspace import kv
@@ -164,7 +164,7 @@ def test_any_two_writes_of_an_object_that_was_not_read(alias: Place) -> None:
 def test_a_failed_update_is_caught_as_in_the_orm(alias: Place) -> None:
     with pytest.raises(Account.NotUpdated) as caught:
         account().save(update_fields=["money"])
-    assert isinstance(caught.value, getattr(django.core.exceptions, "ObjectNotUpdated", DatabaseError))
+    assert isinstance(caught.value, django.core.exceptions.ObjectNotUpdated)
 
 
 def test_changing_what_was_never_stored_is_refused(alias: Place, ask: Ask) -> None:

@@ -1,7 +1,6 @@
 """Processes that fork after they have used the store: announced to Python or not, quiet or in mid-transaction."""
 
 import ctypes
-import faulthandler
 import multiprocessing
 import os
 import sys
@@ -45,15 +44,7 @@ def _c_fork() -> int:
     return int(ctypes.PyDLL(None).fork())
 
 
-def _uwsgi_fork() -> int:
-    """Fork as uwsgi does: Python is told in the child, and not before."""
-    pid = _c_fork()
-    if pid == 0:
-        ctypes.pythonapi.PyOS_AfterFork_Child()
-    return pid
-
-
-FORKS: dict[str, Callable[[], int]] = {"os": os.fork, "c": _c_fork, "uwsgi": _uwsgi_fork}
+FORKS: dict[str, Callable[[], int]] = {"os": os.fork, "c": _c_fork}
 
 
 def _read_modify_write(cache: Any, times: int) -> str:
@@ -202,7 +193,7 @@ def fork_busily(folder: str, how: str) -> None:
     told = [_in_child(os.fork, lambda: _use(cache))]
     with warnings.catch_warnings(record=True) as warned, _busy_transaction(cache):
         warnings.simplefilter("always")
-        warnings.filterwarnings("ignore", "This process .* is multi-threaded")  # Python's own, since 3.12
+        warnings.filterwarnings("ignore", "This process .* is multi-threaded")  # Python's own
         told.append(_in_child(FORKS[how], lambda: _use(cache)))
         warned_about = [f"{warning.category.__name__}: {warning.message}" for warning in warned]
         told.append(_use(cache))
@@ -235,20 +226,5 @@ def fork_and_use_in_threads(folder: str) -> None:
             thread.join()
         return "; ".join(troubles) or "done"
 
-    told = [_in_child(_uwsgi_fork, work) for _ in range(20)]
+    told = [_in_child(_c_fork, work) for _ in range(20)]
     say({"told": told, "counted": cache.get("counted")})
-
-
-def leave_normally(folder: str) -> None:
-    """Fork in mid-transaction; the refused child ends as programs do, not by ``os._exit``."""
-    faulthandler.cancel_dump_traceback_later()  # the child would wait for its thread
-    cache = make_cache(folder)
-    cache.set("counted", 0)
-    with _busy_transaction(cache):
-        pid = _uwsgi_fork()
-        if pid == 0:
-            told = _use(cache)
-            sys.stdin = None  # type: ignore[assignment]
-            sys.exit(0 if told == "UnsafeFork UnsafeFork UnsafeFork" else 9)
-        code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
-    say({"code": code, "after": _use(cache)})

@@ -48,15 +48,6 @@ def test_timeouts_and_limits_reach_the_runtime() -> None:
     assert (settings.election_timeout_ms, settings.tick_ms, settings.snapshot_entries) == (2000, 200, 5000)
 
 
-def test_a_removed_setting_is_refused_with_its_upgrade_step(tmp_path: Path) -> None:
-    file = tmp_path / "node.toml"
-    file.write_text("lease_drift_max = 0.1")
-    with pytest.raises(ConfigurationError, match=r"lease_drift_max in .*node\.toml was removed.* Delete it"):
-        configured("--config", str(file))
-    with pytest.raises(ConfigurationError, match=r"LEASE_DRIFT_MAX was removed.* Delete it"):
-        configured(defaults={"LEASE_DRIFT_MAX": 0.1})
-
-
 def test_file_and_settings_accept_the_same_options(tmp_path: Path) -> None:
     file = tmp_path / "node.toml"
     file.write_text('peer = ["n2=10.0.0.2:7080"]\nelection_timeout_ms = 900\n')
@@ -86,7 +77,6 @@ def test_file_and_settings_accept_the_same_options(tmp_path: Path) -> None:
         (["--join", "10.0.0.2:1", "--listen", "127.0.0.1:0"], "needs a fixed port"),
         ([*OTHERS, "--advertise", "0.0.0.0:7080"], "Other nodes cannot connect to 0.0.0.0"),
         (["--election-timeout-ms", "10"], "election timeout must be an integer from 50"),
-        (["--lease-drift-max", "0.1"], "--lease-drift-max was removed.* Delete it"),
         (["--snapshot-entries", "1"], "entries between snapshots"),
         (["--tls-peer-ca", "ca.pem"], "TLS needs both"),
     ],

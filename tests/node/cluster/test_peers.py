@@ -219,7 +219,7 @@ async def test_new_members_are_dialled_and_former_ones_are_not(started: Any) -> 
         ({"secret": b"another secret, also long enough"}, "has a different secret"),
         ({"secret": None}, "the connecting node has none"),
         ({"store": (32, 1000)}, "must be equal on all nodes"),
-        ({"release": "0.18.0"}, "Upgrade all sites and nodes to 0.19.0 first"),
+        ({"release": "0.19.0"}, "Upgrade all sites and nodes to 0.20.0 first"),
         ({"purpose": "party"}, "connections of the kind"),
     ],
 )

@@ -25,7 +25,7 @@ from tests.cluster.releases import NEXT, OURS, files_of, make_release
 from tests.node.etcd.servers import RealEtcd
 from tests.node.replicas import incr, put
 from tests.support.certificates import Certificates
-from tests.support.earlier_releases import release_source
+from tests.support.earlier_releases import LAST_RELEASE, release_source
 from tests.support.waiting import await_condition
 
 LOG = "etcd://10.0.0.1:2379,10.0.0.2:2379/shop"
@@ -274,7 +274,7 @@ def test_data_moves_from_a_bundled_cluster_and_back(make: Make, tmp_path: Path) 
 @pytest.mark.exhaustive
 def test_a_node_of_the_previous_release_shares_the_log(make: Make, tmp_path: Path, founder: int) -> None:
     old, new = nodes = [make("old"), make("new")]
-    old.root = release_source("1b36d98", tmp_path / "release")
+    old.root = release_source(LAST_RELEASE, tmp_path / "release")
     leader, follower = start(nodes[founder]), start(nodes[1 - founder])
     for count in range(1, 5):
         assert await_found(lambda node=leader: ask(node, "node_status")["role"] == "leader" or None)

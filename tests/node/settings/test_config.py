@@ -4,6 +4,7 @@ import argparse
 import json
 import logging
 import os
+import re
 import stat
 import subprocess
 import sys
@@ -139,12 +140,12 @@ def test_management_command_takes_defaults_from_the_settings() -> None:
     assert caught.value.returncode == 2
 
 
-def test_a_removed_node_setting_ends_the_command_with_the_code_that_stops_restarts(settings, capsys) -> None:
-    settings.KEYSPACE = {"NODE": {"ID": "n1", "DATA": "x", "LEASE_DRIFT_MAX": 0.1}}
+def test_an_unknown_node_setting_ends_the_command_with_the_code_that_stops_restarts(settings, capsys) -> None:
+    settings.KEYSPACE = {"NODE": {"ID": "n1", "DATA": "x", "COLOUR": "red"}}
     with pytest.raises(SystemExit) as caught:
         keyspace_node.Command().run_from_argv(["manage.py", "keyspace_node"])
     assert caught.value.code == 2
-    assert 'settings.KEYSPACE["NODE"]: The setting LEASE_DRIFT_MAX was removed' in capsys.readouterr().err
+    assert re.search(r'settings.KEYSPACE\["NODE"\]: .*COLOUR', capsys.readouterr().err)
 
 
 # --- The data folder

@@ -24,7 +24,7 @@ from django_keyspace.store.files.folder import CHECKPOINT_FILE, DATA_FILE, STATE
 from tests.store.environment.power_cuts import records
 from tests.store.files.helpers import cut_power, make, next_id
 from tests.store.helpers import MIB, got, put, val
-from tests.support.earlier_releases import release_source
+from tests.support.earlier_releases import LAST_RELEASE, release_source
 
 on_linux = pytest.mark.skipif(sys.platform != "linux", reason="the simulation reads /proc")
 
@@ -69,8 +69,8 @@ def test_simulated_power_cuts_after_failed_syncs() -> None:
 @on_linux
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_simulated_power_cuts_beside_a_worker_of_0_19_0(tmp_path: Path) -> None:
-    done = simulate("--cuts", "100", "--beside", str(release_source("1b36d98", tmp_path)))
+def test_simulated_power_cuts_beside_a_worker_of_the_last_release(tmp_path: Path) -> None:
+    done = simulate("--cuts", "100", "--beside", str(release_source(LAST_RELEASE, tmp_path)))
     assert done.returncode == 0, done.stderr
     assert json.loads(done.stdout)["durable writes"] > 5
 

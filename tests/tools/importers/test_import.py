@@ -257,9 +257,7 @@ def test_pickles_are_loaded_only_by_an_explicit_option(cache) -> None:
         assert cache.get_many(["off", "list", "old", "gone"]) == {"off": False, "list": [1, "a"], "old": {"a": 1}}
 
 
-@pytest.mark.parametrize(
-    "library", ["lz4.frame", "compression.zstd" if sys.version_info >= (3, 14) else "backports.zstd"]
-)
+@pytest.mark.parametrize("library", ["lz4.frame", "compression.zstd"])
 def test_the_extras_lz4_and_zstd_decompress_values(cache, library: str) -> None:
     page = {"html": "<li>tea</li>" * 100}
     compressed = pytest.importorskip(library).compress(pickle.dumps(page))

@@ -5,7 +5,6 @@ import gzip
 import json
 import pickle
 import struct
-import sys
 import tracemalloc
 import zlib
 from collections.abc import Iterator
@@ -24,7 +23,6 @@ pytestmark = pytest.mark.slow
 LIMIT_BYTES = 2**20
 EXPANDED_BYTES = 32 * LIMIT_BYTES
 OBJECTS = {"cart": {"pear": Decimal(2)}, "none": None, "off": [False], "price": 1.5, "pair": (), "rows": ["tea"] * 500}
-ZSTD = "compression.zstd" if sys.version_info >= (3, 14) else "backports.zstd"
 DJANGO_REDIS = "django_redis.cache.RedisCache"
 NEW_BACKENDS = ["KeyspaceCache", "DjangoRedisCache"]
 
@@ -233,7 +231,7 @@ def test_sentences_are_no_pickles(from_redis: Move, client: Any) -> None:
 
 
 @pytest.mark.parametrize("new", NEW_BACKENDS)
-@pytest.mark.parametrize("library", ["zlib", "gzip", "bz2", "lzma", "lz4.frame", ZSTD])
+@pytest.mark.parametrize("library", ["zlib", "gzip", "bz2", "lzma", "lz4.frame", "compression.zstd"])
 def test_an_archive_in_redis_is_not_expanded(from_redis: Move, client: Any, library: str, new: str) -> None:
     from_redis.configure(DJANGO_REDIS, {}, new)
     module = pytest.importorskip(library)

@@ -8,7 +8,6 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
-import django
 from django.apps import apps
 from django.conf import settings
 from django.core.cache import cache
@@ -90,11 +89,7 @@ class Command(BaseCommand):
 
     @contextmanager
     def task_worker(self) -> Iterator[None]:
-        """Run a worker for the site's background task, if this Django has tasks."""
-        if django.VERSION < (6, 0):
-            self.echo("The site runs without its background task, which needs Django 6, and so Python 3.12.")
-            yield
-            return
+        """Run a worker for the site's background task."""
         worker = Child("The worker", ["keyspace_worker"], {}, lambda line: self.echo(f"[worker] {line}"))
         try:
             yield
