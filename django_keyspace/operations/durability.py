@@ -1,7 +1,8 @@
 """Decides which writes must be on the disk before they return.
 
 The rule is that what may not be evicted is synced, unless a weaker durability is named. A folder applies it in
-``client/embedded.py``, and a single node in ``node/server/synced_replies.py``. A cluster syncs every write anyway.
+``client/embedded.py``, and a single node in ``node/server/synced_replies.py``. A cluster syncs every write before
+it answers, unless the client asks for early answers.
 """
 
 from enum import StrEnum

@@ -24,13 +24,13 @@ def site_configs() -> dict[str, Config]:
 
 
 def needs_syncing_node(alias: str, config: Config) -> bool:
-    """Return whether an alias needs all its writes synced, and has an address that may be that of a single node."""
+    """Return whether an alias needs all its writes synced, and its nodes may not provide that."""
     if not config.is_remote or config.sync_rule is not SyncRule.COMMIT:
         return False
     if any(sandbox.owns(config.location) for sandbox in sandboxes):
         return False  # a test's temporary node says nothing about the site's
-    if len(parse_location(config.location).endpoints) > 1:
-        return False  # a cluster syncs every write
+    if len(parse_location(config.location).endpoints) > 1 and not config.evictable:
+        return False  # a cluster syncs every write of a non-evictable record
     active_config = entry_config(alias)
     return active_config is not None and active_config.original is None  # tests must not contact the site's node
 

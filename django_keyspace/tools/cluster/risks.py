@@ -77,7 +77,7 @@ def risks_of(answers: Answers, group: NodeGroup, timeout_ms: int = ASK_TIMEOUT_M
 
 
 def durability_risks(aliases: Iterable[str], group: NodeGroup, timeout_ms: int = ASK_TIMEOUT_MS) -> tuple[Risk, ...]:
-    """Return a risk for each alias that asks a single node for synced writes in vain. This asks the node.
+    """Return a risk for each alias that asks for synced writes in vain. This asks a node.
 
     Arguments:
         aliases: aliases that use the nodes of ``group``.
@@ -91,7 +91,7 @@ def durability_risks(aliases: Iterable[str], group: NodeGroup, timeout_ms: int =
     if not configs_to_check or "keyspace.W023" in settings.SILENCED_SYSTEM_CHECKS:
         return ()
     try:
-        node = ask_durability(group.endpoints[0], group.security, timeout_ms)
+        node = ask_durability(group.endpoints, group.security, timeout_ms)
     except KeyspaceError:
         return ()  # the health of the node reports an outage
     return tuple(

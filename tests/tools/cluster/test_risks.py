@@ -8,8 +8,10 @@ from typing import Any
 
 import pytest
 
+from django_keyspace.backend.aliases import entry_config
+from django_keyspace.checks.nodes import check_durability
 from django_keyspace.dashboard.sources import health_and_nodes
-from django_keyspace.exceptions import AuthenticationFailed
+from django_keyspace.exceptions import AuthenticationFailed, NoConnection
 from django_keyspace.protocol.security import Security, Tls
 from django_keyspace.testing import RunningCluster, running_node
 from django_keyspace.tools.cluster import node_client, node_durability
@@ -295,7 +297,7 @@ def test_a_single_node_that_does_not_sync(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     settings.CACHES = {"default": alias_at(FIRST, **options)}
-    hello = SimpleNamespace(node="n1", cluster=cluster_id, syncs_on_request=syncs_on_request)
+    hello = SimpleNamespace(node="n1", cluster=cluster_id, syncs_on_request=syncs_on_request, answers_early=False)
     monkeypatch.setattr(node_durability, "meet_node", lambda *_, **more: hello)
     monkeypatch.setattr(node_durability, "ask_node", lambda *_, **more: {"durability": runs_with})
     group = NodeGroup((node_client.endpoint_of(address_of("n1")),), Security(), FIRST)
@@ -304,6 +306,35 @@ def test_a_single_node_that_does_not_sync(
         assert found == ()
     else:
         assert [(risk.nodes, advice in risk.message) for risk in found] == [(("n1",), True)]
+
+
+@pytest.mark.parametrize(
+    ("options", "answers_early", "is_risk"),
+    [
+        ({"durability": "commit", "evictable": True}, True, True),
+        ({"durability": "commit", "evictable": True}, False, False),
+        ({"durability": "commit", "evictable": False}, True, False),
+        ({"evictable": True}, True, False),
+    ],
+)
+def test_a_cluster_that_may_forget_an_alias_with_commit(
+    options: dict[str, Any], answers_early: bool, is_risk: bool, settings: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    endpoints = tuple(node_client.endpoint_of(address_of(name)) for name in ("n1", "n2"))
+
+    def meet_node(endpoint: Any, **more: Any) -> Any:
+        if endpoint == endpoints[0]:
+            raise NoConnection("It is down.")
+        return SimpleNamespace(node="n2", cluster="c1", answers_early=answers_early)
+
+    location = f"keyspace://{address_of('n1')},{address_of('n2')}/0"
+    settings.CACHES = {"default": alias_at(location, **options)}
+    monkeypatch.setattr(node_durability, "meet_node", meet_node)
+    risks = durability_risks(["default"], NodeGroup(endpoints, Security(), location))
+    assert ["the cluster's nodes with --durability commit" in risk.message for risk in risks] == [True] * is_risk
+    assert [message.id for message in check_durability("default", entry_config("default"))] == [
+        "keyspace.W023"
+    ] * is_risk
 
 
 @pytest.mark.node
