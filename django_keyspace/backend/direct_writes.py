@@ -64,7 +64,10 @@ class WriteGuard:
 
 
 class ObjectBlock(Protocol):
-    """What the cache and Celery's broker may ask of an outermost ``kv.atomic()`` block."""
+    """What the cache and Celery's broker may ask of the ``Transaction`` of ``kv.atomic()``, which they cannot import."""
+
+    has_handed_over: bool
+    """Whether the running job's successor has been sent at once, so the block's function must not run again."""
 
     @property
     def has_jobs(self) -> bool:
@@ -72,9 +75,6 @@ class ObjectBlock(Protocol):
 
     def note_job(self) -> None:
         """Note that one of Celery's jobs waits for the commit."""
-
-    def note_hand_over(self) -> None:
-        """Note that the running job's successor has been sent at once, so the block's function must not run again."""
 
     def on_commit(self, callback: Callable[[], object]) -> None:
         """Call a function after the commit."""
@@ -126,7 +126,7 @@ def open_block() -> ObjectBlock | None:
     return None
 
 
-def inherited_guard() -> TransactionGuard | None:
+def _inherited_guard() -> TransactionGuard | None:
     """Return the guard of the ``kv.atomic()`` block in which the caller was started, if the block's body has ended."""
     for guard in write_guards():
         if isinstance(guard, TransactionGuard) and not guard._is_open and guard._is_caller_inside():
@@ -136,13 +136,13 @@ def inherited_guard() -> TransactionGuard | None:
 
 def require_inherited_commit() -> None:
     """Raise InvalidArgument if the caller was started in a ``kv.atomic()`` block that has failed."""
-    if guard := inherited_guard():
+    if guard := _inherited_guard():
         guard.block.require_committed()
 
 
 def after_inherited_commit(callback: Callable[[], object]) -> None:
     """Call a function, provided that the ``kv.atomic()`` block in which the caller was started, if any, commits."""
-    if guard := inherited_guard():
+    if guard := _inherited_guard():
         guard.block.call_if_committed(callback)
     else:
         callback()
@@ -150,14 +150,16 @@ def after_inherited_commit(callback: Callable[[], object]) -> None:
 
 async def await_inherited_commit() -> None:
     """Wait while the block in which the caller was started is committing, so that no check blocks the event loop."""
-    if guard := inherited_guard():
+    if guard := _inherited_guard():
         await guard.block.await_outcome()
 
 
-def transaction_guard(cache: object) -> TransactionGuard | None:
-    """Return the guard of the ``kv.atomic()`` block that the caller has open on this cache's alias, or None."""
-    guards = (guard for guard in write_guards() if isinstance(guard, TransactionGuard) and guard.covers(cache))
-    return next(guards, None)
+def open_block_on(cache: object) -> ObjectBlock | None:
+    """Return the ``kv.atomic()`` block that the caller has open on this cache's alias, or None."""
+    for guard in write_guards():
+        if isinstance(guard, TransactionGuard) and guard.covers(cache):
+            return guard.block
+    return None
 
 
 def _current_task() -> asyncio.Task[Any] | None:
@@ -192,7 +194,7 @@ def refusing_writes[R](cache: Any, name: str, steps: Steps[R], key: object = Non
     if not write_guards():
         return steps
     is_inside = is_guarded(cache)
-    inherited = inherited_guard()
+    inherited = _inherited_guard()
     has_outlived = inherited is not None and inherited.is_of(cache)
     if not is_inside and not has_outlived:
         return steps

@@ -12,7 +12,7 @@ from django_keyspace.backend.direct_writes import (
     ObjectBlock,
     allowing_direct_writes,
     is_written_at_once,
-    transaction_guard,
+    open_block_on,
     write_guards,
 )
 from django_keyspace.exceptions import NotSupported
@@ -28,10 +28,10 @@ def block_that_guards(cache: Any, key: object = None) -> ObjectBlock | None:
     """Return the caller's ``kv.atomic()`` block, if it depends on a read of this cache."""
     if not write_guards():
         return None
-    guard = transaction_guard(cache)
-    if guard is None or cache._alias_state.config.evictable or is_written_at_once(key):
+    block = open_block_on(cache)
+    if block is None or cache._alias_state.config.evictable or is_written_at_once(key):
         return None
-    return guard.block
+    return block
 
 
 def guarding_reads[R](cache: Any, steps: Steps[R], key: object = None) -> Steps[R]:

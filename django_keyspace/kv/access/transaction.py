@@ -17,16 +17,21 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 
+from django_keyspace.backend.batch import Atomic
+from django_keyspace.backend.cache import KeyspaceCache
+from django_keyspace.backend.direct_writes import TransactionGuard
 from django_keyspace.backend.sync_async.shielding import call_in_thread
 from django_keyspace.backend.tagging import computations
 from django_keyspace.backend.tagging.transactions import Invalidate, ObjectTransaction, watch
 from django_keyspace.exceptions import InvalidArgument, UnknownOutcome
+from django_keyspace.kv.access.key_calls import KeyCalls
 from django_keyspace.kv.access.object_states import ObjectStates
 from django_keyspace.kv.access.storage import Storage
 from django_keyspace.kv.access.view import Condition, View
 from django_keyspace.kv.schema.index_status import IndexState
-from django_keyspace.operations import Call
+from django_keyspace.operations import MODELS_BASE, Call
 from django_keyspace.operations.steps import Steps
+from django_keyspace.store.records.record import unchanged
 
 
 class Announcement(Protocol):
@@ -111,33 +116,43 @@ def planned_schema(storage: Storage, state: IndexState) -> PlannedSchema:
 class Transaction:
     """Everything that an outermost block and its inner blocks have read and written.
 
+    Models get it from :func:`open_transaction`. The cache and Celery's broker, which lie below ``kv``, know it as the
+    ``ObjectBlock`` of ``backend/direct_writes.py``.
+
     Arguments:
-        database: the number of the alias's sub-store for models.
+        cache: that of the alias.
         is_repeated: whether the block's function runs again after a conflict.
         may_guess: whether this is its first attempt, so that a wrong guess would only cause another.
 
     Attributes:
+        keys: the calls and conditions on keys.
         key_conditions: an ordered set of conditions on the keys that were read through the cache.
         schemas: the written models, each with the schema of its first write.
         queried_indexes: the names of the indexes that queries have read, by model.
         announcements, callbacks: what follows the commit, in this order.
+        has_handed_over: whether a Celery task has sent its successor from the block. Another run would do that job's
+            work twice.
         lock: the block's tasks may run in several threads.
     """
 
-    def __init__(self, alias: str, database: int, is_repeated: bool, may_guess: bool) -> None:
+    def __init__(self, alias: str, cache: KeyspaceCache, is_repeated: bool, may_guess: bool) -> None:
         self.alias = alias
+        self.cache = cache
         self.may_guess = may_guess
         self.process_id = os.getpid()
         self.is_open = True
         self.is_committed = False
-        self.view = View(database)
+        self.view = View(MODELS_BASE + cache._database)
+        self.keys = KeyCalls(cache, self)
         self.objects = ObjectStates(self.on_rollback, is_repeated)
         self.key_conditions: dict[Condition, None] = {}
         self.schemas: dict[Storage, PlannedSchema] = {}
         self.queried_indexes: defaultdict[Storage, set[str]] = defaultdict(set)
         self.announcements: list[Announcement] = []
         self.callbacks: list[Callable[[], object]] = []
+        self.has_handed_over = False
         self.lock = threading.RLock()
+        self._jobs: list[None] = []  # a list, so that a failed inner block takes its jobs back
         self._undo_log: list[tuple[Savepoint | None, Callable[[], object]]] = []
         self._open_inner_blocks = 0
         self._has_lost_writes = False
@@ -149,15 +164,19 @@ class Transaction:
     # ------------------------------------------------------------------------------------------- blocks
 
     def begin(self) -> None:
-        """Make the saves and queries of this context join the transaction."""
+        """Make the saves, queries and cache calls of this context join the transaction."""
+        self._guard = TransactionGuard(self.cache, self)
         watch(self._uncommitted)
         _innermost.set(self._outermost)
 
     def close(self) -> None:
         """End the outermost block. The transaction takes no more writes, and has to be committed or rolled back."""
+        # The guard comes first, so that a thread which finds the transaction closed also finds that it has outlived it.
+        self._guard.close()
         with self.lock:
             self.is_open = self._outermost.is_open = False
         _innermost.set(None)
+        self.keys._close()
 
     def end(self) -> None:
         """Roll back unless the transaction is committed, and tell the tasks that wait for its outcome."""
@@ -263,7 +282,44 @@ class Transaction:
             items.append(item)
             self.on_rollback(items.pop)
 
-    # ------------------------------------------------------------------------------------------- reads and writes
+    def on_commit(self, callback: Callable[[], object]) -> None:
+        """Call a function after the commit."""
+        self.append(self.callbacks, callback)
+
+    # ------------------------------------------------------------------------------------------- keys and Celery's jobs
+
+    @contextmanager
+    def joined_by(self, inner: Atomic) -> Iterator[None]:
+        """Run an inner ``cache.atomic()`` block as a savepoint, and take over its calls."""
+        with self.savepoint():
+            yield
+            self.keys._take_over(inner)
+
+    def guard_keys(self, keys: Sequence[bytes], records: Sequence[bytes | None]) -> None:
+        """Make the commit depend on the records that the cache has read under some stored keys."""
+        conditions = map(unchanged, keys, records)
+        with self.lock:
+            self.key_conditions.update(dict.fromkeys(conditions))
+
+    def has_missed(self, key: bytes) -> bool:
+        """Return whether the commit depends on the absence of a stored key."""
+        return unchanged(key, None) in self.key_conditions
+
+    def forget_miss(self, key: bytes) -> None:
+        """Let the commit no longer depend on the absence of a stored key."""
+        with self.lock:
+            self.key_conditions.pop(unchanged(key, None), None)
+
+    @property
+    def has_jobs(self) -> bool:
+        """Whether one of Celery's jobs waits for the commit."""
+        return bool(self._jobs)
+
+    def note_job(self) -> None:
+        """Note that one of Celery's jobs waits for the commit."""
+        self.append(self._jobs, None)
+
+    # ------------------------------------------------------------------------------------------- objects
 
     def read(self, keys: Sequence[bytes], is_for_write: bool = False) -> Steps[list[bytes | None]]:
         """Return the records under some keys of the store as the block sees them, and guard them."""

@@ -17,7 +17,6 @@ from django_keyspace.backend.aliases import keyspace_cache
 from django_keyspace.backend.batch import Atomic
 from django_keyspace.backend.celery_outages import send_outlasting_outages
 from django_keyspace.backend.direct_writes import (
-    TransactionGuard,
     after_inherited_commit,
     await_inherited_commit,
     is_guarded,
@@ -29,10 +28,8 @@ from django_keyspace.kv.access.rollbacks import refuse_broken_transaction, warn_
 from django_keyspace.kv.access.transaction import Transaction, open_transaction
 from django_keyspace.kv.errors import CheckViolation, Conflict, ConstraintViolation, DuplicateValue
 from django_keyspace.kv.transactions.commit import Commit
-from django_keyspace.kv.transactions.key_calls import BlockForCache, KeyCalls
 from django_keyspace.kv.transactions.postponed_jobs import drop_postponed_jobs_on_rollback
 from django_keyspace.kv.transactions.retries import Retries
-from django_keyspace.operations import MODELS_BASE
 from django_keyspace.operations.steps import Steps, map_calls
 
 logger = logging.getLogger("django_keyspace.kv")
@@ -57,38 +54,20 @@ class _Outermost:
                 "the outer block."
             )
         require_inherited_commit()
-        database = MODELS_BASE + cache._alias_state.config.database
         may_guess = retries is not None and not retries.has_lost
-        self.transaction = Transaction(alias, database, is_repeated=retries is not None, may_guess=may_guess)
-        self.keys = KeyCalls(cache, self.transaction)
-        self.commit = Commit(cache, self.transaction, retries.turns if retries else None)
-        self._cache = cache
+        self.transaction = Transaction(alias, cache, is_repeated=retries is not None, may_guess=may_guess)
+        self.commit = Commit(self.transaction, retries.turns if retries else None)
         self._retries = retries
         self._interrupts: list[Exception] = []  # those that have come after the commit
-        self._for_cache = BlockForCache(self.transaction, self.keys)
 
     def __enter__(self) -> Atomic:
-        self._guard = TransactionGuard(self._cache, self._for_cache)
-        _keys.set(self.keys)
         self.transaction.begin()
         drop_postponed_jobs_on_rollback(self.transaction)
-        return self.keys
-
-    def _close(self) -> None:
-        # The guard comes first, so that a thread which finds the transaction closed also finds that it has outlived it.
-        self._guard.close()
-        self.transaction.close()
-        self.keys._close()
-        _keys.set(None)
-
-    @property
-    def has_handed_over(self) -> bool:
-        """Whether a Celery task has sent its successor from this block. Another run would do that job's work twice."""
-        return self._for_cache.has_handed_over
+        return self.transaction.keys
 
     def _may_be_due_to_rival(self, error: BaseException) -> bool:
         """Return whether a block that has raised an error should raise Conflict instead, if its reads are outdated."""
-        if self.has_handed_over or is_from_signal_handler(error):
+        if self.transaction.has_handed_over or is_from_signal_handler(error):
             return False
         if isinstance(error, _INTEGRITY_ERRORS):
             return True
@@ -101,7 +80,7 @@ class _Outermost:
         return self.commit.has_several_reads and self._retries.doubts_error()
 
     def __exit__(self, kind: type[BaseException] | None, error: Any, traceback: Any) -> None:
-        self._close()
+        self.transaction.close()
         if kind is not None:
             self.transaction.end()
             if self._may_be_due_to_rival(error):
@@ -130,7 +109,7 @@ class _Outermost:
         return self.__enter__()
 
     async def __aexit__(self, kind: type[BaseException] | None, error: Any, traceback: Any) -> None:
-        self._close()
+        self.transaction.close()
         if kind is not None:
             self.transaction.end()
             if self._may_be_due_to_rival(error):
@@ -171,15 +150,15 @@ class _Outermost:
     def _commit_steps(self) -> Steps[tuple[bool, Any]]:
         transaction = self.transaction
         transaction.refuse_overlapping_tasks()
-        key_block = self.keys._call_to_commit()
+        key_block = transaction.keys._call_to_commit()
         if key_block or transaction.view.pending or transaction.callbacks:
             refuse_broken_transaction()
         steps = self.commit.steps(key_block)
-        return map_calls(steps, send_outlasting_outages) if self._for_cache.has_jobs else steps
+        return map_calls(steps, send_outlasting_outages) if transaction.has_jobs else steps
 
     def _finish(self, outcome: tuple[bool, Any]) -> None:
         """Resolve the replies of the calls on keys. Raises ConditionFailed if one of their conditions did not hold."""
-        self.keys._finish(outcome)
+        self.transaction.keys._finish(outcome)
         for storage in self.transaction.schemas:
             warn_on_rollback(storage.meta.label)
 
@@ -221,15 +200,14 @@ class _Outermost:
 class _Inner:
     """A block inside another, which is a savepoint."""
 
-    def __init__(self, transaction: Transaction, keys: KeyCalls) -> None:
+    def __init__(self, transaction: Transaction) -> None:
         self._savepoint: AbstractContextManager[None] = transaction.savepoint()
         self._transaction = transaction
-        self._keys = keys
 
     def __enter__(self) -> Atomic:
         self._savepoint.__enter__()
         drop_postponed_jobs_on_rollback(self._transaction)
-        return self._keys
+        return self._transaction.keys
 
     def __exit__(self, kind: type[BaseException] | None, error: Any, traceback: Any) -> None:
         self._savepoint.__exit__(kind, error, traceback)
@@ -241,7 +219,6 @@ class _Inner:
         self.__exit__(kind, error, traceback)
 
 
-_keys: Final[ContextVar[KeyCalls | None]] = ContextVar("django_keyspace_key_calls", default=None)
 _entered: Final[ContextVar[tuple[_Outermost | _Inner, ...]]] = ContextVar("django_keyspace_blocks", default=())
 """The blocks of the open ``with`` statements. Like Django's, one ``atomic()`` object may serve several at once."""
 
@@ -256,7 +233,7 @@ def _make_block(alias: str, retries: Retries | None = None) -> _Outermost | _Inn
             f"kv.atomic(using={alias!r}) cannot be part of kv.atomic(using={transaction.alias!r}), because a commit "
             "covers one alias. Open it after that block, or in kv.on_commit()."
         )
-    return _Inner(transaction, cast(KeyCalls, _keys.get()))
+    return _Inner(transaction)
 
 
 def _lost_commit(block: _Outermost | _Inner, error: Conflict) -> Commit | None:
@@ -264,7 +241,7 @@ def _lost_commit(block: _Outermost | _Inner, error: Conflict) -> Commit | None:
 
     Returns None if a save or a receiver has raised it.
     """
-    if not isinstance(block, _Outermost) or block.has_handed_over:
+    if not isinstance(block, _Outermost) or block.transaction.has_handed_over:
         return None
     return block.commit if error is block.commit.conflict else None
 
@@ -418,7 +395,7 @@ def on_commit(func: Callable[[], object], using: str | None = None, robust: bool
     elif using not in (None, transaction.alias):
         callback()
     else:
-        transaction.append(transaction.callbacks, callback)
+        transaction.on_commit(callback)
 
 
 def _call_and_log(function: Callable[[], object]) -> None:

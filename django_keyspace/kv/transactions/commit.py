@@ -11,7 +11,6 @@ from collections.abc import Iterable
 from typing import Any
 
 from django_keyspace._utils.quoting import shown
-from django_keyspace.backend.cache import KeyspaceCache
 from django_keyspace.backend.sync_async.effects import EffectRunner
 from django_keyspace.exceptions import TransportError, UnknownOutcome
 from django_keyspace.kv.access.transaction import Transaction, planned_schema
@@ -33,11 +32,11 @@ class Commit(EffectRunner):
         contested_turns: the turns that would have prevented that conflict.
     """
 
-    def __init__(self, cache: KeyspaceCache, transaction: Transaction, turns: Turns | None) -> None:
+    def __init__(self, transaction: Transaction, turns: Turns | None) -> None:
         self.conflict: Conflict | None = None
         self.contested_turns: list[bytes] = []
         self._turns = turns or Turns(transaction.view.database)
-        self._cache = cache
+        self._cache = cache = transaction.cache
         self._transaction = transaction
         # With the cache's own engine, on_error="miss" could bypass the store, and delete the block's keys later.
         self._send_operation = cache._alias_state.safe_engine.execute

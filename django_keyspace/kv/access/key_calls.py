@@ -1,17 +1,20 @@
 """The ``block`` of ``with kv.atomic() as block``: calls and conditions on keys, which commit with the objects."""
 
-from collections.abc import Callable, Iterator, Sequence
+from __future__ import annotations
+
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django_keyspace.backend.batch import Atomic, Reply
 from django_keyspace.backend.cache import KeyspaceCache
 from django_keyspace.backend.writes.destructive_reads import has_pops
 from django_keyspace.exceptions import NotSupported
-from django_keyspace.kv.access.transaction import Transaction
 from django_keyspace.operations import Call
 from django_keyspace.operations.steps import Steps
-from django_keyspace.store.records.record import unchanged
+
+if TYPE_CHECKING:
+    from django_keyspace.kv.access.transaction import Transaction
 
 
 class KeyCalls(Atomic):
@@ -52,53 +55,3 @@ class KeyCalls(Atomic):
     def _call_to_commit(self) -> Call | None:
         """Return the ``atomic`` call for all calls and conditions, or None if there are none."""
         return self._block_call() if self._should_send() else None
-
-
-class BlockForCache:
-    """A transaction as the cache and Celery's broker see it: the ``ObjectBlock`` of ``backend/direct_writes.py``."""
-
-    def __init__(self, transaction: Transaction, keys: KeyCalls) -> None:
-        self._transaction = transaction
-        self._keys = keys
-        self._jobs: list[None] = []  # a list, so that a failed inner block takes its jobs back
-        self.has_handed_over = False
-
-    @property
-    def has_jobs(self) -> bool:
-        return bool(self._jobs)
-
-    def note_job(self) -> None:
-        self._transaction.append(self._jobs, None)
-
-    def note_hand_over(self) -> None:
-        self.has_handed_over = True
-
-    def on_commit(self, callback: Callable[[], object]) -> None:
-        self._transaction.append(self._transaction.callbacks, callback)
-
-    @contextmanager
-    def joined_by(self, inner: Atomic) -> Iterator[None]:
-        with self._transaction.savepoint():
-            yield
-            self._keys._take_over(inner)
-
-    def guard_keys(self, keys: Sequence[bytes], records: Sequence[bytes | None]) -> None:
-        conditions = map(unchanged, keys, records)
-        with self._transaction.lock:
-            self._transaction.key_conditions.update(dict.fromkeys(conditions))
-
-    def has_missed(self, key: bytes) -> bool:
-        return unchanged(key, None) in self._transaction.key_conditions
-
-    def forget_miss(self, key: bytes) -> None:
-        with self._transaction.lock:
-            self._transaction.key_conditions.pop(unchanged(key, None), None)
-
-    def require_committed(self) -> None:
-        self._transaction.require_committed()
-
-    def call_if_committed(self, callback: Callable[[], object]) -> None:
-        self._transaction.call_if_committed(callback)
-
-    async def await_outcome(self) -> None:
-        await self._transaction.await_outcome()
