@@ -18,6 +18,7 @@ from django_keyspace.kv.access.view import Condition
 from django_keyspace.kv.attempts import limited_attempts
 from django_keyspace.kv.codec.codec import make_record
 from django_keyspace.kv.errors import Conflict
+from django_keyspace.kv.writes.commits import DataChanged, SchemaChanged, TurnHeld, send_commit
 from django_keyspace.kv.writes.turns import FEW_OBJECTS, Turns, model_turn, turns_to_respect, turns_to_take
 from django_keyspace.operations import Call, Expire, ops
 from django_keyspace.operations.steps import Steps, map_calls
@@ -76,28 +77,23 @@ class Commit(EffectRunner):
             schema_conditions = [condition for schema in schemas for condition in schema.state.conditions]
             on_objects = [*schema_conditions, *self._object_read_conditions()]
             conditions = [*on_objects, *key_conditions, *self._key_read_conditions()]
-            turn_conditions = self._turns.conditions(turn_keys)
-            calls = [*key_calls, *object_calls, *self._turns.release_calls(), read_back]
-            is_applied, result = yield from ops.atomic([*conditions, *turn_conditions], calls)
-            # After a failure, the result is the position of the condition that does not hold.
-            if is_applied:
-                break
-            if result < len(schema_conditions):
-                yield from self._reread_schemas()
-            elif result >= len(conditions):
-                _, (_, turn_key) = turn_conditions[result - len(conditions)]
-                yield from self._turns.wait_for(turn_key)
-            elif not (yield from self._renew(conditions[result])):
-                break
-        if is_applied:
-            transaction.is_committed = True
-            self._turns.note_released()
-            self._replace_pending_records(dict(zip(sample_keys, result[-1], strict=True)))
-            return True, result[: len(key_calls)]
-        position = result - len(on_objects)
-        if 0 <= position < len(key_conditions):
-            return False, position
-        raise self._outdated_read(conditions[result])
+            call = ("atomic", conditions, [*key_calls, *object_calls, read_back])
+            match (yield from send_commit(call, len(schema_conditions), self._turns, turn_keys)):
+                case SchemaChanged():
+                    yield from self._reread_schemas()
+                case TurnHeld(turn_key):
+                    yield from self._turns.wait_for(turn_key)
+                case DataChanged(position):
+                    if not (yield from self._renew(conditions[position])):
+                        break
+                case results:
+                    transaction.is_committed = True
+                    self._replace_pending_records(dict(zip(sample_keys, results[-1], strict=True)))
+                    return True, results[: len(key_calls)]
+        key_position = position - len(on_objects)
+        if 0 <= key_position < len(key_conditions):
+            return False, key_position
+        raise self._outdated_read(conditions[position])
 
     @property
     def has_several_reads(self) -> bool:

@@ -19,8 +19,9 @@ from django_keyspace.kv.records import Found
 from django_keyspace.kv.schema.index_status import IndexState
 from django_keyspace.kv.writes import commit_size
 from django_keyspace.kv.writes.bulk_writes import change_found
+from django_keyspace.kv.writes.commits import send_commit
 from django_keyspace.kv.writes.indexed_writes import Writer, note_write, partial_write
-from django_keyspace.kv.writes.invalidation import is_watched, with_invalidation
+from django_keyspace.kv.writes.invalidation import invalidation_of, is_watched
 from django_keyspace.kv.writes.object_updates import note_deletion
 from django_keyspace.kv.writes.turns import Turns, turns_to_respect
 from django_keyspace.kv.writes.write_plans import DELETE, stored_entries
@@ -119,10 +120,12 @@ def delete_found(access: Access, matches: list[Found], where: Term) -> Steps[int
         with contextlib.suppress(KeyError, InvalidArgument, ModelChanged):  # written by another definition of the model
             call = _deletion(storage, state, matches)
     if call is not None:
+        invalidation = None
         if is_watched(storage):
-            call = with_invalidation(storage, call, [(record, None) for _, record in matches])
-        is_applied, _ = yield call
-        if is_applied:
+            invalidation = invalidation_of(storage, [(record, None) for _, record in matches])
+        turn_keys = turns_to_respect([meta.record_prefix + key for key, _ in matches])
+        outcome = yield from send_commit(call, len(state.conditions), Turns(storage.database), turn_keys, invalidation)
+        if isinstance(outcome, list):
             note_write(access)
             return len(matches)
     return (yield from change_found(access, matches, where, DELETE))
@@ -138,7 +141,6 @@ def _deletion(storage: Storage, state: IndexState, records: Sequence[Found]) -> 
         objects_data = list(map(storage.codec.fields.renamed, objects_data))
     deleted_keys = [prefix + key for key in keys]
     conditions = [(database, unchanged(key, record)) for key, (_, record) in zip(deleted_keys, records, strict=True)]
-    conditions += Turns(database).conditions(turns_to_respect(deleted_keys))
     for index in storage.meta.indexes.values():
         deleted_keys += index.entries(objects_data, keys)
     return "atomic", [*state.conditions, *conditions], [("delete_many", database, sorted(deleted_keys))]

@@ -26,8 +26,9 @@ from django_keyspace.kv.attempts import pause_after_loss_s
 from django_keyspace.kv.errors import CheckViolation, ConstraintViolation
 from django_keyspace.kv.schema.index_status import IndexState
 from django_keyspace.kv.writes import commit_size
+from django_keyspace.kv.writes.commits import DataChanged, SchemaChanged, TurnHeld, send_commit
 from django_keyspace.kv.writes.expiring import split_off_expiring
-from django_keyspace.kv.writes.invalidation import Change, invalidation_of, is_watched, with_invalidation
+from django_keyspace.kv.writes.invalidation import Change, invalidation_of, is_watched
 from django_keyspace.kv.writes.turns import FEW_OBJECTS, TURN_S_MAX, Turns, turns_to_respect, turns_to_take
 from django_keyspace.kv.writes.write_plans import Write, WritePlanner
 from django_keyspace.operations.partial_writes import PartialWrite
@@ -119,47 +120,41 @@ class Writer(WritePlanner):
         expiring_writes: list[Write] = []
         for _ in storage.attempts():
             call = self._atomic_call(state, writes)
-            _, conditions, calls = call
-            first_turn_position = len(conditions)
+            record_keys = [storage.meta.record_prefix + write.key for write in writes]
+            turn_keys = []
+            invalidation = None
             if not self.is_maintenance:  # maintenance may be part of a read, which must not wait for a turn
-                record_keys = [storage.meta.record_prefix + write.key for write in writes]
-                conditions += turns.conditions(turns_to_respect(record_keys))
-                if turns.held:
-                    calls[:0] = turns.release_calls()
+                turn_keys = turns_to_respect(record_keys)
                 if is_watched(storage):
-                    call = with_invalidation(storage, call, _changes_of(writes))
-            is_applied, result = yield call
-            if is_applied:
-                turns.note_released()
-                if not self.is_maintenance:
-                    note_write(self.access)
-                # With on_stored, the last call has read back the new revision and deadlines.
-                with_short_interval(self._call_on_stored, writes, result[-1])
-                break
-            # The conditions are those of the schema, then those of the objects, and last those of the turns.
-            failed_position = result
-            has_schema_changed = failed_position < len(state.conditions)
-            must_wait_for_turn = failed_position >= first_turn_position
-            has_lost = not has_schema_changed and not must_wait_for_turn
-            # New objects cannot be starved: a rival that is faster makes them duplicates.
-            has_lost_batch = has_lost and len(writes) > 1 and any(write.old for write in writes)
-            if has_schema_changed:
-                storage.schema.forget()
-                state = yield from storage.schema.for_writing()
-            elif must_wait_for_turn:
-                _, (_, turn_key) = conditions[failed_position]
-                yield from turns.wait_for(turn_key)
-            elif len(writes) == 1:
-                losses += 1
-                if pause_s := pause_after_loss_s(losses, attempt_s=steady_s() - attempt_began_s):
-                    yield Sleep(pause_s)
-            elif has_lost_batch and not may_split:
+                    invalidation = invalidation_of(storage, _changes_of(writes))
+            outcome = yield from send_commit(call, len(state.conditions), turns, turn_keys, invalidation)
+            has_lost_batch = False
+            match outcome:
+                case SchemaChanged():
+                    storage.schema.forget()
+                    state = yield from storage.schema.for_writing()
+                case TurnHeld(turn_key):
+                    yield from turns.wait_for(turn_key)
+                case DataChanged() if len(writes) == 1:
+                    losses += 1
+                    if pause_s := pause_after_loss_s(losses, attempt_s=steady_s() - attempt_began_s):
+                        yield Sleep(pause_s)
+                case DataChanged():
+                    # New objects cannot be starved: a rival that is faster makes them duplicates.
+                    has_lost_batch = any(write.old for write in writes)
+                case results:
+                    if not self.is_maintenance:
+                        note_write(self.access)
+                    # With on_stored, the last call has read back the new revision and deadlines.
+                    with_short_interval(self._call_on_stored, writes, results[-1])
+                    break
+            if has_lost_batch and not may_split:
                 attempt_s = 0.0 if len(writes) <= FEW_OBJECTS else TURN_S_MAX
                 yield from turns.take(turns_to_take(record_keys), attempt_s)
                 writes, split_off = yield from split_off_expiring(self.access, writes)
                 expiring_writes += split_off
             attempt_began_s = steady_s()
-            writes = yield from self._refresh_writes(state, writes, replan=has_schema_changed)
+            writes = yield from self._refresh_writes(state, writes, replan=isinstance(outcome, SchemaChanged))
             if not writes:
                 break
             if has_lost_batch and may_split and len(writes) > 1:  # a busy object must not hold up the others

@@ -5,7 +5,6 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from django_keyspace.backend.sync_async.effects import CallMethod
 from django_keyspace.backend.sync_async.shielding import call_in_thread, run_to_completion
 from django_keyspace.backend.tagging.key_value_models import has_tags, objects_changed
 from django_keyspace.backend.tagging.names import instance_name, registered_tags
@@ -77,12 +76,6 @@ def invalidation_of(storage: Storage, changes: Sequence[Change]) -> Invalidation
     if class_tag in registered_tags:
         names.update(instance_name(storage.model, _pk_of(storage, change)) for change in changes)
     return Invalidation(storage, names)
-
-
-def with_invalidation(storage: Storage, call: Call, changes: Sequence[Change]) -> Any:
-    """Return what steps yield to run an ``atomic`` call that makes some changes of a watched model."""
-    invalidation = invalidation_of(storage, changes)
-    return call if invalidation is None else CallMethod(invalidation, "write", {"call": call})
 
 
 def _changes_only(storage: Storage, change: Change, field_names: set[str]) -> bool:
