@@ -40,6 +40,7 @@ _PATIENCE_S: Final = 0.1
 """After waiting this long, a write lets no further holder go first. On a hot object, one turn follows another."""
 _PAUSE_S_MIN: Final = 0.004
 _PAUSE_S_MAX: Final = 0.1
+_CHECKSUM_DIGITS: Final = 8
 
 _thread: Final = threading.local()
 
@@ -51,7 +52,7 @@ def model_turn(key: bytes) -> bytes:
 
 def object_turn(record_key: bytes) -> bytes:
     """Return the key of an object's turn. Objects with the same checksum share it, which does no harm."""
-    return b"%b%08x" % (model_turn(record_key), crc32(record_key))
+    return b"%b%0*x" % (model_turn(record_key), _CHECKSUM_DIGITS, crc32(record_key))
 
 
 def turns_to_take(record_keys: Collection[bytes]) -> list[bytes]:
@@ -62,8 +63,11 @@ def turns_to_take(record_keys: Collection[bytes]) -> list[bytes]:
 
 def turns_to_respect(record_keys: Collection[bytes]) -> list[bytes]:
     """Return the turns for which a write of some objects has to wait."""
-    model_turns = sorted(set(map(model_turn, record_keys)))
-    return model_turns if len(record_keys) > FEW_OBJECTS else [*model_turns, *map(object_turn, record_keys)]
+    if len(record_keys) > FEW_OBJECTS:
+        return sorted(set(map(model_turn, record_keys)))
+    object_turns = list(map(object_turn, record_keys))
+    model_turns = {turn_key[:-_CHECKSUM_DIGITS] for turn_key in object_turns}
+    return sorted(model_turns) + object_turns
 
 
 class Turns:
