@@ -25,6 +25,8 @@ def model_instances(values: Iterable[Any]) -> Iterator[Any]:
                 yield value
         elif isinstance(value, dict):
             yield from model_instances(dict.items(value))
+        elif isinstance(value, frozendict):
+            yield from model_instances(value.items())
         elif isinstance(value, tuple | list | set | frozenset):
             yield from model_instances(value)
 

@@ -143,7 +143,7 @@ class Codec:
             return data
         values = {name: value for name, value in data.items() if name not in (VERSION_NAME, RULES_MARK)}
         upgraded = self.model.upgrade(values, version)
-        if not isinstance(upgraded, dict):
+        if not isinstance(upgraded, dict | frozendict):
             raise InvalidArgument(f"{self.meta.label}.upgrade() must return the data as a dict, not {upgraded!r:.80}.")
         upgraded = {**upgraded, VERSION_NAME: self.meta.version}
         if RULES_MARK in data:
