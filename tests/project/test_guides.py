@@ -139,3 +139,57 @@ def test_a_site_of_the_recipes_needs_no_options(tmp_path: Path) -> None:
     site.configure("SILENCED_SYSTEM_CHECKS += ['keyspace.I003']  # the recipes' folders are for development")
     site.configure("SILENCED_SYSTEM_CHECKS += ['mail.E001']  # Django 6.1's template prints mail to the console")
     assert "(keyspace." not in site.manage("check", "--deploy")
+
+
+SHOP_OF_THE_TASKS = """
+from django.db import models
+from django_keyspace import kv
+class Order(kv.Model):
+    product = models.TextField()
+    class Meta:
+        using = "records"
+"""
+FURTHER_TASKS = """
+@task
+def ship(order_id): print("Shipped order", order_id)
+@task
+def send_digest(): ...
+@task
+def fetch_prices(currency): ...
+"""
+TASKS_SHELL = """
+import sys
+from django.contrib.auth.models import User
+from django.core.management import call_command
+from django.db import transaction
+from django_keyspace import kv
+from shop.models import Order
+from shop.tasks import add, ship, welcome
+sys.path.append({root!r})
+from tests.support.doc_pages import run_block
+call_command("migrate", verbosity=0)
+enqueue, *look = {trial!r}.splitlines()
+exec(enqueue)
+for block in {enqueuing!r}:
+    exec(block)
+call_command("keyspace_worker", "--batch")
+assert run_block("\\n".join(look), globals(), None) == 1
+"""
+TASKS_TEST_HEAD = """
+from django.contrib.auth.models import User
+from django.test import TestCase
+from shop.tasks import welcome
+TestCase.user = User(pk=1)
+"""
+
+
+def test_the_page_about_tasks(tmp_path: Path) -> None:
+    code = [block.text for block in blocks(read("docs/howto/tasks.md")) if block.language == "python"]
+    settings, add, trial, with_object, with_row, retried, with_backoff, schedules, test = code
+    site = Site(tmp_path, has_model=False, settings=f"{settings}\n{schedules}")
+    site.write("shop/models.py", SHOP_OF_THE_TASKS)
+    site.write("shop/tasks.py", "\n".join([add, retried, with_backoff, FURTHER_TASKS]))
+    site.write("shop/test_tasks.py", TASKS_TEST_HEAD + test)
+    output = site.shell(TASKS_SHELL.format(root=str(ROOT), trial=trial, enqueuing=[with_object, with_row]))
+    assert "Shipped order 1" in output and "Traceback" not in output
+    assert "Ran 1 test" in site.manage("test", "shop.test_tasks")
