@@ -18,7 +18,6 @@ SMALL_LIMITS = {
     "_PROBES_PER_RIVAL_ROW": 2,
     "_UNPACKED_ROWS_MAX": 6,
     "ROWS_MAX": 5,
-    "_ROWS_MAX": 5,
     "_TINY_RIVAL_ROWS": 8,
     "_COMPARED_ROWS_MAX": 96,
     "_STREAMED_ROWS_MAX": 10,
@@ -26,7 +25,7 @@ SMALL_LIMITS = {
     "_SPARE_ROWS": 2,
 }
 READERS = ["store", "pages", "over the limit"]
-"""Over the limit, the store gives up each scan, and the client's pages are too many to read again."""
+"""Over the limit, the store gives up each scan for its time. With "pages", it refuses the scan for its size."""
 
 
 def shrink_pages(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -35,6 +34,7 @@ def shrink_pages(monkeypatch: pytest.MonkeyPatch) -> None:
         for name in SMALL_LIMITS.keys() & vars(module):
             monkeypatch.setattr(module, name, SMALL_LIMITS[name])
     monkeypatch.setattr(matches, "PAGE_ROWS_MAX", 3)
+    monkeypatch.setattr(paged_reader, "PAGE_ROWS_MAX", 5)
     monkeypatch.setattr("django_keyspace.store.reads.scans._STRIDE_MAX", 3)
     monkeypatch.setattr("django_keyspace.store.reads.scans.RECORD_BYTES_MAX", 500)
     monkeypatch.setattr("django_keyspace.store.reads.queries.COUNT_SLICE_ROWS", 3)
@@ -45,7 +45,6 @@ def use_reader(monkeypatch: pytest.MonkeyPatch, model: Any, reader: str) -> None
     """Answer a model's scans by one of :data:`READERS`."""
     if reader == "over the limit":
         monkeypatch.setattr(scans, "TIME_MS_MAX", 0)
-        monkeypatch.setattr(paged_reader, "_COPIED_MAX", 0)
     elif reader == "pages":
         for name in ("_send_operation", "_asend_operation"):
             monkeypatch.setattr(model._storage(), name, _without_scan(getattr(model._storage(), name)))

@@ -7,23 +7,22 @@ plan. The keys of the results come from one read, so that objects which move in 
 - Its *residual* holds the conditions that its keys and ranges do not enforce. ``plan.sort`` is the part of the order
   that it does not provide.
 - It is *decided by keys* if no object has to be loaded to tell whether it matches.
-- A scan is a *snapshot* unless it had to be read in pages while others wrote, and no state was held (``query_state.py``).
 """
 
 from functools import partial
 from typing import Final
 
+from django_keyspace.exceptions import TooStale
 from django_keyspace.kv.access.base import Access
 from django_keyspace.kv.access.storage import Storage
 from django_keyspace.kv.access.transaction_access import TransactionAccess
 from django_keyspace.kv.queries.terms import Order, Term
 from django_keyspace.kv.reads.guarded_reader import GuardedReader
 from django_keyspace.kv.reads.matches import FIRST_ROWS, KeyWalk, Listing, Matches
-from django_keyspace.kv.reads.paged_reader import EXACT_MAX
-from django_keyspace.kv.reads.planner import QueryPlan, make_plans, total_order
+from django_keyspace.kv.reads.planner import QueryPlan, make_plans, total_order, walk_by_key
 from django_keyspace.kv.reads.query_state import LATEST, QueryState, in_one_state
 from django_keyspace.kv.reads.range_sets import covering_plan
-from django_keyspace.kv.reads.scans import cheapest, scan
+from django_keyspace.kv.reads.scans import ScanReply, cheapest, scan
 from django_keyspace.kv.reads.slices import Slice
 from django_keyspace.kv.records import Found
 from django_keyspace.operations import PAGE_ROWS_MAX
@@ -97,6 +96,25 @@ class Cursor:
         listing.page_rows_max = _STREAMED_ROWS_MAX
         return listing
 
+    def _open_without_scan(self) -> Steps[tuple[QueryPlan, Matches]]:
+        """Find the matches by walking all records, for a query without a state whose scan cannot hold one either.
+
+        Records never move, so this needs no state. If the results stream in an order, only their keys are kept meanwhile.
+        """
+        storage = self.storage
+        plan = walk_by_key(storage.meta, self._where, self._order)
+        walk = KeyWalk(storage, self._state, plan)
+        walk.may_warn = False  # no further index would help
+        if not plan.sort or not self.streams:
+            return plan, walk
+        keys = yield from walk.read_sorted_keys()
+        plan = plan._replace(presorted=plan.sort, sort=())
+        # The keys come from many states, so each object counts as written since.
+        listing = Listing(storage, self._state, plan, self._where, ScanReply(None, revision=0), keys)
+        listing.may_warn = False
+        listing.page_rows_max = _STREAMED_ROWS_MAX
+        return plan, listing
+
     def _is_slice_read_at_once(self) -> bool:
         """Return whether the query is a slice that is returned at once.
 
@@ -118,11 +136,17 @@ class Cursor:
             return None
         if self._matches is None:
             plans = yield from self._plans()
-            if self._is_slice_read_at_once():
-                self._position = self._high
-                return (yield from self._read_whole_slice(plans))
-            plan = yield from self._choose_plan(plans)
-            self._matches = yield from self._open_matches(plan)
+            try:
+                if self._is_slice_read_at_once():
+                    records = yield from self._read_whole_slice(plans)
+                    self._position = self._high
+                    return records
+                plan = yield from self._choose_plan(plans)
+                self._matches = yield from self._open_matches(plan)
+            except TooStale:
+                if self._state is not LATEST:
+                    raise
+                plan, self._matches = yield from self._open_without_scan()
             # An index has the order as of its scan. Objects may have moved since, so they are sorted unless they stream.
             may_need_sorting = bool(self._order) and plan.uses_index and not self.streams
             if plan.sort or may_need_sorting:
@@ -209,15 +233,12 @@ class Cursor:
             bounds = plan.bounds()
             reply = yield from scan(self.storage, self._state, bounds, ("count", bounds, plan.probes, self._high))
             key_count: int = reply.result
-            # Without a snapshot, entries that moved may be miscounted. That is accepted only in large counts.
-            is_reliable = reply.is_snapshot or key_count > EXACT_MAX or not plan.uses_index
         else:  # single keys, or a union whose branches may list an object twice
             listing = yield from Listing.of_all(self.storage, self._state, plan, self._where, 0)
             key_count = len(listing.keys)
-            is_reliable = listing.is_snapshot
         # A small count must agree with get(), even if the index is damaged.
         must_check_records = plan.uses_index and 0 < key_count <= _FEW
-        return key_count if is_reliable and not must_check_records else None
+        return None if must_check_records else key_count
 
     def _count_objects(self, plan: QueryPlan) -> Steps[int]:
         """Load objects, and count the matches until the end of the slice is reached."""

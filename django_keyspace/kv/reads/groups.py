@@ -12,16 +12,16 @@ from decimal import Decimal
 from typing import Any, Final, NamedTuple
 
 from django_keyspace._utils.real_dates import REAL
+from django_keyspace.exceptions import TooStale
 from django_keyspace.kv.access.base import Access
 from django_keyspace.kv.access.storage import Storage
 from django_keyspace.kv.queries.lookups import Condition, joined, operands
 from django_keyspace.kv.queries.terms import Column, Row, Sort, Term, fields_of
 from django_keyspace.kv.reads.matches import FIRST_ROWS, Listing
-from django_keyspace.kv.reads.paged_reader import EXACT_MAX, ScanReply
 from django_keyspace.kv.reads.periods import Period, excludes_none, period_of
 from django_keyspace.kv.reads.planner import QueryPlan, make_plans
 from django_keyspace.kv.reads.query_state import LATEST, QueryState
-from django_keyspace.kv.reads.scans import cheapest, scan
+from django_keyspace.kv.reads.scans import ScanReply, cheapest, scan, survey
 from django_keyspace.kv.records import Found
 from django_keyspace.operations.ordered_encoding import EXACT_BYTES, ordered
 from django_keyspace.operations.scan_questions import SMALL, UNLIMITED, Grouping, Run, Span
@@ -112,12 +112,6 @@ class Runs:
         if reply is None:
             return None
         runs: list[Run] = reply.result
-        if not reply.is_snapshot:
-            # The scan saw several states of the store, so it may have missed objects that moved meanwhile. That is
-            # accepted only when counting more than EXACT_MAX objects, which are too many to load instead.
-            is_large_count = needs_lengths and sum(run.length for run in runs) > EXACT_MAX
-            if not is_large_count:
-                return None
         if not self._keeps_index_order:
             # The groups must come in the same order as if all objects were loaded. For this plan, that is the order of
             # the primary key and not that of the index, so sort by each run's first key.
@@ -128,7 +122,7 @@ class Runs:
         """Return at least one matching record of each run that has any; None if all objects have to be loaded.
 
         Loads the first objects of each run, and then more and more, until each run has a match or has ended. It gives
-        up if a scan is no snapshot, since a run could then be missing, or if a rival plan would be cheaper.
+        up if a rival plan would be cheaper.
         """
         loaded_max = UNLIMITED
         if self._rivals and not self._plan.is_decided_by_keys:  # loading more objects than a rival has would not pay
@@ -142,7 +136,7 @@ class Runs:
         # Give up once the objects loaded so far, with a margin of one page, are as many as that rival would load.
         while len(loaded_keys) + FIRST_ROWS < loaded_max:
             reply = yield from self._scan_runs(sample_size, counts=False)
-            if reply is None or not reply.is_snapshot:
+            if reply is None:
                 return None
             unrepresented_runs: list[Run] = [run for run in reply.result if run.first_row not in represented]
             keys = [key for run in unrepresented_runs for key in run.sample if key not in loaded_keys]
@@ -176,7 +170,12 @@ class Runs:
         if self._period_bounds is None:
             self._period_bounds = yield from self._bounds_of_periods()
         question = "groups", self._grouping, self._plan.probes, self._period_bounds, sample_size, counts
-        reply = yield from scan(self._storage, self._state, self._grouping.ranges, question, self._rivals)
+        try:
+            reply = yield from scan(self._storage, self._state, self._grouping.ranges, question, self._rivals)
+        except TooStale:
+            if self._state is not LATEST:
+                raise
+            return None  # iterator() can load the objects without a state
         if reply.result is None:
             return None
         runs = list(map(Run._make, reply.result))
@@ -217,9 +216,9 @@ class Runs:
         """
         has_short_periods = period.column.kind is REAL.datetime and period.unit in ("week", "day", "date")
         value_bytes = _FINE_SPAN_BYTES if has_short_periods else _COARSE_SPAN_BYTES
-        reply = yield from scan(self._storage, LATEST, self._grouping.ranges, ("spans", self._grouping, value_bytes))
+        spans = yield from survey(self._storage, self._grouping.ranges, ("spans", self._grouping, value_bytes))
         stretches = []
-        for span in map(Span._make, reply.result):
+        for span in map(Span._make, spans):
             # The values cannot be read from a row that ends in a hash.
             if _is_hashed(span.first_row) or _is_hashed(span.last_row):
                 continue

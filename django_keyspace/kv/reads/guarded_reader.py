@@ -13,7 +13,6 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, NamedTuple
 
-from django_keyspace.exceptions import UnknownOperation
 from django_keyspace.kv.access.storage import Storage
 from django_keyspace.kv.access.view import Conditions, Pending, Row, Span, View
 from django_keyspace.kv.queries.terms import Order, Term
@@ -168,12 +167,8 @@ class GuardedReader:
         storage = self._storage
         if leaf.source.index is not None:
             call = "list_range", storage.database, storage.meta.record_prefix, *span, leaf.forward, row_count
-            try:
-                listed, has_more, records = yield from self._state.read(call)
-            except UnknownOperation:
-                pass  # a node of 0.19.0
-            else:
-                return listed, has_more, records
+            listed, has_more, records = yield from self._state.read(call)
+            return listed, has_more, records
         start = span.low if leaf.forward else span.high
         listed, has_more = yield from self._state.read(
             ("list", storage.database, span.prefix, start, False, leaf.forward, row_count, True)

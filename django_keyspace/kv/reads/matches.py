@@ -17,11 +17,10 @@ from django_keyspace.kv.access.storage import Storage
 from django_keyspace.kv.queries.lookups import joined
 from django_keyspace.kv.queries.terms import Order, Term
 from django_keyspace.kv.reads.batches import matching
-from django_keyspace.kv.reads.paged_reader import ScanReply
 from django_keyspace.kv.reads.planner import QueryPlan
 from django_keyspace.kv.reads.query_state import QueryState
 from django_keyspace.kv.reads.scan_warning import warn_if_scan_passes_limit
-from django_keyspace.kv.reads.scans import scan
+from django_keyspace.kv.reads.scans import ScanReply, scan
 from django_keyspace.kv.records import Data, Found
 from django_keyspace.kv.writes.computed_defaults import store_defaults
 from django_keyspace.operations import PAGE_ROWS_MAX
@@ -145,6 +144,15 @@ class Matches:
         sortable.sort(key=itemgetter(0))
         return [key_and_record for _, key_and_record in sortable[:limit]]
 
+    def read_sorted_keys(self) -> Steps[list[bytes]]:
+        """Load all matches, and return their keys in the query's order. Unlike :meth:`read_sorted`, this keeps no record."""
+        order = self._plan.presorted + self._plan.sort
+        sortable = []
+        while (page := (yield from self.next_page())) is not None:
+            sortable += [(sort_keys, key) for sort_keys, (key, _) in self._with_sort_keys(page, order)]
+        sortable.sort(key=itemgetter(0))
+        return [key for _, key in sortable]
+
     def _with_sort_keys(self, records: list[Found], order: Order) -> list[_Sortable]:
         read_row = self._storage.codec.row_reader(sort.term for sort in order)
         sortable = []
@@ -225,7 +233,6 @@ class Listing(Matches):
 
     Attributes:
         keys: the objects to load. The caller may change them before the first page.
-        is_snapshot: whether the keys come from one state of the store.
     """
 
     def __init__(
@@ -240,7 +247,6 @@ class Listing(Matches):
     ) -> None:
         super().__init__(storage, state, plan, PAGE_ROWS_MAX)
         self.keys = list(dict.fromkeys(keys))  # several branches of a union may have listed an object
-        self.is_snapshot = reply.is_snapshot
         self._where = where
         self._scan_revision = reply.revision
         self._position = 0
@@ -261,25 +267,7 @@ class Listing(Matches):
         listing = cls(storage, state, plan, where, reply, keys, result.records)
         if plan.branches:
             listing._note_branches(leaves, result.keys_by_part)
-        yield from listing.add_missed_keys()
         return listing
-
-    def add_missed_keys(self) -> Steps[None]:
-        """If the scan was no snapshot, add the keys of the objects that were written since, which it may have missed.
-
-        This reads all records of the model. Added objects that do not match are dropped when they are tested.
-        """
-        if self.is_snapshot or not self._plan.uses_index:  # only index entries move
-            return
-        prefix = self._storage.meta.record_prefix
-        keys = dict.fromkeys(self.keys)  # an ordered set
-        last_row: bytes | None = b""
-        while last_row is not None:
-            page, last_row = yield from self._storage.committed.page(prefix, last_row)
-            for row, record in page:
-                if self._is_newer_than_scan(record):
-                    keys[row[len(prefix) :]] = None
-        self.keys = list(keys)
 
     def _note_branches(self, leaves: list[QueryPlan], keys_by_leaf: list[list[bytes]]) -> None:
         """Remember the conditions of the branches that have listed each object."""

@@ -340,6 +340,13 @@ def make_plans(meta: Options, where: Term, order: Order, ready: Collection[str])
     return [_with_probes(plan, indexes, conditions_by_field, fixed_names) for _, plan in ranked]
 
 
+def walk_by_key(meta: Options, where: Term, order: Order) -> QueryPlan:
+    """Return the plan that reads all records in the order of their keys, and then filters and sorts them."""
+    (records,) = sources(meta, ())
+    everything = Range(records.prefix, records.prefix, None)
+    return QueryPlan(records, None, (everything,), True, (), Group(tuple(operands(where))), sort=order)
+
+
 def _branches_of(meta: Options, condition: Term, ready: Collection[str]) -> list[QueryPlan]:
     """Return a narrowed plan for each alternative of an OR; none if it is no OR, or if some alternative needs a scan."""
     alternatives = operands(condition, any_of=True)

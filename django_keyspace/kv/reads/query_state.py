@@ -15,7 +15,7 @@ from typing import Any, Final, NoReturn
 
 from django_keyspace.backend.sync_async.effects import Sleep, pauses_s
 from django_keyspace.backend.sync_async.shielding import leave_running
-from django_keyspace.exceptions import KeyspaceError, TooStale, TransportError, UnknownOperation, ValueTooLarge
+from django_keyspace.exceptions import KeyspaceError, TooStale, TransportError, ValueTooLarge
 from django_keyspace.kv.access.storage import Storage
 from django_keyspace.kv.queries.terms import Readings
 from django_keyspace.operations import Call, safe_read
@@ -92,14 +92,13 @@ class _Restart(Exception):
 class OneState(QueryState):
     """The state that a query and its subqueries see. :func:`in_one_state` makes it."""
 
-    __slots__ = ("_actions", "_can_hold", "_is_distrusted", "_name", "_reads", "_stamp", "_storage")
+    __slots__ = ("_actions", "_is_distrusted", "_name", "_reads", "_stamp", "_storage")
 
     def __init__(self, storage: Storage) -> None:
         self._storage = storage
         self._reads: list[tuple[Call, Any]] = []  # with their results, for as long as no state is held
         self._name: bytes | None = None  # that of the held state
         self._stamp: tuple[int, int] | None = None  # its revision and time, once it has begun
-        self._can_hold = True
         self._is_distrusted = False
         self._actions: list[Callable[[], None]] = []
 
@@ -109,23 +108,20 @@ class OneState(QueryState):
         if self._name is not None or self._reads:
             return (yield from self._read_further(call))
         result = yield call
-        if self._can_hold:
-            self._reads.append((call, result))
-            # A client reads a reply that is too large for a node in several parts.
-            if call[0] == "get_many" and len(result) > 1 and sum(map(len, filter(None, result))) > RECORD_BYTES_MAX:
-                yield from self.hold()
+        self._reads.append((call, result))
+        # A client reads a reply that is too large for a node in several parts.
+        if call[0] == "get_many" and len(result) > 1 and sum(map(len, filter(None, result))) > RECORD_BYTES_MAX:
+            yield from self.hold()
         return result
 
     def read_with_revision(self, call: Call) -> Steps[tuple[Any, int]]:
         if self._reads:
             yield from self.hold()
         if self._name is not None:
-            with contextlib.suppress(UnknownOperation):
-                reply = yield from self._read_held(call)
-                return reply.result, reply.revision
+            reply = yield from self._read_held(call)
+            return reply.result, reply.revision
         result, revision, *_ = yield safe_read(call)
-        if self._can_hold:
-            self._reads.append((call, result))
+        self._reads.append((call, result))
         return result, revision
 
     def read_listed(self, database: int, keys: Sequence[bytes], scan_revision: int) -> Steps[Records]:
@@ -160,13 +156,10 @@ class OneState(QueryState):
         """Return the result of a read that has to agree with earlier ones."""
         if self._name is None:
             if call[0] in _BATCHED_READS and all(earlier[0] in _BATCHED_READS for earlier, _ in self._reads):
-                with contextlib.suppress(ValueTooLarge, UnknownOperation):
+                with contextlib.suppress(ValueTooLarge):
                     return (yield from self._read_with_earlier(call))
             yield from self.hold()
-        if self._name is not None:
-            with contextlib.suppress(UnknownOperation):
-                return (yield from self._read_held(call)).result
-        return (yield call)
+        return (yield from self._read_held(call)).result
 
     def _read_with_earlier(self, call: Call) -> Steps[Any]:
         """Send a read in one batch with the earlier ones. Unless those are small, the batch begins a held state."""
@@ -192,32 +185,19 @@ class OneState(QueryState):
     # ------------------------------------------------------------------------------------------- holding
 
     def hold(self) -> Steps[None]:
-        if not self._can_hold:
-            return
         self._name = self._name or os.urandom(NAME_BYTES)
         reads, self._reads = self._reads, []
-        with contextlib.suppress(UnknownOperation):
-            for call, result in reads:
-                reply = yield from self._read_held(call)
-                if reply.result != result:
-                    self._restart()
+        for call, result in reads:
+            reply = yield from self._read_held(call)
+            if reply.result != result:
+                self._restart()
 
     def _read_held(self, call: Call) -> Steps[StateReply]:
-        """Run a read on the held state, which begins with the first of them.
-
-        Raises UnknownOperation if the node is of 0.19.0. The query's further reads then see the latest state.
-        """
+        """Run a read on the held state, which begins with the first of them."""
         try:
             reply: StateReply = yield "in_state", self._name, self._stamp is None, call
             if reply.outcome == FULL:
                 reply = yield from self._begin_when_there_is_room(call)
-        except UnknownOperation:
-            if self._stamp is not None:  # an older node has become the leader
-                self._restart(is_lost=True)
-            self._name = None
-            self._reads = []
-            self._can_hold = False
-            raise
         except ValueTooLarge:
             if call[0] != "get_many" or len(call[2]) == 1:
                 raise

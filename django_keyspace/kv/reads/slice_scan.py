@@ -13,11 +13,10 @@ from typing import Final
 from django_keyspace.kv.access.storage import Storage
 from django_keyspace.kv.queries.terms import Term
 from django_keyspace.kv.reads.matches import Listing
-from django_keyspace.kv.reads.paged_reader import EXACT_MAX, ScanReply
 from django_keyspace.kv.reads.planner import QueryPlan
 from django_keyspace.kv.reads.query_state import QueryState
 from django_keyspace.kv.reads.scan_warning import warn_if_scan_passes_limit
-from django_keyspace.kv.reads.scans import scan
+from django_keyspace.kv.reads.scans import ScanReply, scan
 from django_keyspace.kv.reads.ties import levels_of
 from django_keyspace.kv.records import Found
 from django_keyspace.operations.scan_questions import SMALL, UNLIMITED, SliceResult
@@ -67,9 +66,8 @@ class SliceScan:
         # A scan gives way only if few rows pass its probes, so without probes it needs no rivals.
         self._rivals = rivals if plan.probes else []
         self.has_given_way = False
-        # The question of the next round:
         self._levels = levels_of(storage, plan)
-        self._offset, self._size = first_window(plan, low, high)
+        self._offset, self._size = first_window(plan, low, high)  # the size grows from round to round
         self._previous_key_count = 0
 
     def read(self) -> Steps[list[Found] | None]:
@@ -87,13 +85,11 @@ class SliceScan:
             scan_result = SliceResult._make(reply.result)
             if len(scan_result.keys) > self._size + self._wasted_max:  # the scan has added a long run of ties
                 return None
-            if self._positions_may_have_shifted(reply):
-                # The scan was no snapshot, so the positions that it counted are unreliable. Start again without an
-                # offset.
-                self._list_from_the_beginning()
-                continue
 
-            listing = yield from self._make_listing(reply, scan_result)
+            listing = Listing(
+                self._storage, self._state, self._plan, self._where, reply, scan_result.keys, scan_result.records
+            )
+            listing.may_warn = False  # the objects of all rounds are counted together below
             # The slice's positions among this round's matches. These begin `lead` objects before the offset.
             first_position = self._offset - scan_result.lead
             low = self._low - first_position
@@ -121,32 +117,6 @@ class SliceScan:
         size = min(self._size, UNLIMITED)  # a slice without an end, plus its spare rows, exceeds 64 bits
         question = "slice", self._levels, self._plan.probes, self._offset, size, SMALL
         return scan(self._storage, self._state, self._levels[0].ranges, question, self._rivals)
-
-    def _positions_may_have_shifted(self, reply: ScanReply) -> bool:
-        """Return whether objects that moved during a paged scan may have shifted the positions that it counted."""
-        if reply.is_snapshot:
-            return False
-        if self._offset > EXACT_MAX:  # loading that many objects would cost too much, so a shift is accepted
-            return False
-        has_skipped_entries = self._offset > 0 and self._plan.uses_index
-        has_ordered_ties = len(self._levels) > 1
-        return has_skipped_entries or has_ordered_ties
-
-    def _list_from_the_beginning(self) -> None:
-        """Let the next round count no positions: it lists all objects up to the slice's end, and whole runs of ties."""
-        self._size += self._offset
-        self._offset = 0
-        self._levels = self._levels[:1]
-
-    def _make_listing(self, reply: ScanReply, scan_result: SliceResult) -> Steps[Listing]:
-        """Return the objects that this round has to load."""
-        listing = Listing(
-            self._storage, self._state, self._plan, self._where, reply, scan_result.keys, scan_result.records
-        )
-        listing.may_warn = False  # read() counts the objects of all rounds together
-        if not self._offset:  # after an offset, a missed object might belong before the slice
-            yield from listing.add_missed_keys()
-        return listing
 
 
 def _next_size(listed: int, matches: int, needed: int) -> int:

@@ -124,7 +124,7 @@ class Slice:
         """Read a slice in the order of the key: sort the keys of a plan, and load objects only until the slice is full."""
         listing = yield from Listing.of_all(self._storage, self._state, plan, self._where, FIRST_ROWS)
         # The objects before the slice need no loading if each key is known to be a match.
-        skipped = self._low if plan.is_decided_by_keys and listing.is_snapshot else 0
+        skipped = self._low if plan.is_decided_by_keys else 0
         keys = sorted(listing.keys, reverse=not forward)
         listing.keys = keys[skipped:]
         listing.page_rows = self._high - skipped

@@ -114,17 +114,14 @@ def test_an_object_that_stops_matching_is_left_out(monkeypatch: pytest.MonkeyPat
 
 @pytest.mark.parametrize("order", [("score", "pk"), ("score", "-pk"), ("-score", "pk"), ("-score", "-pk")])
 @pytest.mark.slow
-def test_an_offset(monkeypatch: pytest.MonkeyPatch, order: tuple[str, str], reader: str) -> None:
-    if is_deep := reader == "over the limit" and order[0] == "score":
-        monkeypatch.setattr("django_keyspace.kv.reads.slice_scan.EXACT_MAX", 0)
+def test_an_offset(monkeypatch: pytest.MonkeyPatch, order: tuple[str, str]) -> None:
     Mover.objects.bulk_create(Mover(pk=pk, score=pk // 3, seat=pk) for pk in range(40))
     chance, keys = random.Random(0), Mover.objects.order_by(*order).values_list("pk", flat=True)
     before = list(keys.all())
     scores = [pk // 3 for pk in before[:12]]
     between_calls(monkeypatch, Mover, lambda: Mover(pk=before[0]).update(score=chance.choice(scores)))
     for low in range(17, 27):
-        shifts = range(-3, 4) if is_deep else [0]  # each page that is skipped may have the moving object
-        assert list(keys[low : low + 5]) in [before[low + shift :][:5] for shift in shifts]
+        assert list(keys[low : low + 5]) == before[low : low + 5]
 
 
 @pytest.mark.parametrize("moving", [0, 1, 30])

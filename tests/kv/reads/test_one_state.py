@@ -14,10 +14,9 @@ from django.db.models import Count, F, Max, Min, Q, Sum
 from django.db.models.signals import post_init
 
 from django_keyspace import kv
-from django_keyspace.exceptions import TooStale, UnknownOperation
+from django_keyspace.exceptions import TooStale
 from django_keyspace.kv import registry
 from django_keyspace.kv.reads import guarded_reader, query_state
-from django_keyspace.operations import unwrap
 from django_keyspace.store.concurrency import held_states
 from tests.kv.conftest import Define
 from tests.kv.other_client import between_calls
@@ -255,20 +254,31 @@ def test_objects_that_expire_together_are_counted_together(monkeypatch: pytest.M
 
 
 @pytest.mark.usefixtures("embedded_alias", "small_pages")
-@pytest.mark.parametrize("place_of_query", [*READERS, "block"])
-def test_a_node_of_the_last_release_answers_without_a_state(
-    monkeypatch: pytest.MonkeyPatch, place_of_query: str
-) -> None:
-    def refuse_new_operations(*call: Any) -> None:
-        if call[0] in ("in_state", "end_state") or unwrap(call)[0] == "list_range":
-            raise UnknownOperation(f"There is no operation {call[0]!r}.")
+@pytest.mark.parametrize("reader", READERS)
+def test_the_scan_of_an_iterator_sees_one_state(monkeypatch: pytest.MonkeyPatch, reader: str) -> None:
+    shuffle = open_accounts()
+    use_reader(monkeypatch, Account, reader)
+    between_calls(monkeypatch, Account, shuffle)
+    seats = accounts.filter(seat__gte=0).order_by("seat").values_list("pk", flat=True)
+    assert sorted(seats.iterator()) == list(range(COUNT))
+    cities = accounts.values_list("city").annotate(Count("pk"))
+    assert dict(cities.iterator()) == {"a": COUNT // 2, "b": COUNT // 2}
+    assert not len(states_of(Account))
 
-    open_accounts()
-    use_reader(monkeypatch, Account, place_of_query)
-    intercept(monkeypatch, Account, refuse_new_operations)
-    for name, (query, expected) in QUERIES.items():
-        with kv.atomic() if place_of_query == "block" else contextlib.nullcontext():
-            assert query(lambda query, method, *args, **kw: getattr(query, method)(*args, **kw)) == expected, name
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("alias")
+@pytest.mark.parametrize("reader", READERS)
+def test_round_trips_of_a_long_list_of_values(monkeypatch: pytest.MonkeyPatch, reader: str) -> None:
+    monkeypatch.setattr("django_keyspace.kv.schema.index_status.TRUSTED_S", 3600)
+    accounts.bulk_create(Account(pk=n, balance=n // 2, seat=n) for n in range(2000))
+    use_reader(monkeypatch, Account, reader)
+    answers = between_calls(monkeypatch, Account, lambda: cache.set("a", 1))
+    listed = accounts.filter(balance__in=range(0, 1000, 2))
+    for query in (listed.count, lambda: len(listed.all()), lambda: len(list(listed.order_by("-balance").iterator()))):
+        answers.clear()
+        assert query() == 1000
+        assert len(answers) <= 10
 
 
 @pytest.mark.slow

@@ -93,7 +93,7 @@ def test_round_trips_and_bytes_received(define: Define, monkeypatch: pytest.Monk
 def test_an_answer_was_true_at_some_moment(
     define: Define, monkeypatch: pytest.MonkeyPatch, seed: int, reader: str
 ) -> None:
-    monkeypatch.setattr("django_keyspace.kv.reads.paged_reader._ROWS_MAX", 40)
+    monkeypatch.setattr("django_keyspace.kv.reads.paged_reader.PAGE_ROWS_MAX", 40)
     chance, model = random.Random(seed), define(x=f.IntegerField(db_index=True))
     use_reader(monkeypatch, model, reader)
     values = [-300, -1, 0, 5, 255, 256, 70_000]
@@ -266,7 +266,6 @@ def test_no_call_but_a_scan_looks_up_a_long_list(
     """A node runs ``get_many`` on its event loop, where other clients wait for it."""
     model = define(x=f.IntegerField(unique=True))
     model.objects.bulk_create(model(x=n) for n in range(0, 3000, 100))
-    monkeypatch.setattr("django_keyspace.kv.reads.paged_reader._COPIED_MAX", 2000)
     use_reader(monkeypatch, model, reader)
     answers = between_calls(monkeypatch, model, lambda: cache.set("a", 1) if is_written else None)
     assert model.objects.filter(x__in=range(3000)).count() == 30
