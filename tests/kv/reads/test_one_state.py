@@ -169,6 +169,16 @@ def test_a_lost_state_restarts_the_query(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 @pytest.mark.usefixtures("embedded_alias", "small_pages")
+async def test_a_state_that_is_lost_during_a_scan_in_pages_restarts_an_async_loop(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    losses = lose_states(monkeypatch, 3, await asyncio.to_thread(open_accounts))
+    use_reader(monkeypatch, Account, "over the limit")
+    assert len([account async for account in accounts.filter(city="a")]) == COUNT // 2
+    assert not losses
+
+
+@pytest.mark.usefixtures("embedded_alias", "small_pages")
 def test_a_query_that_keeps_losing_its_state_raises(monkeypatch: pytest.MonkeyPatch) -> None:
     open_accounts()
     lose_states(monkeypatch, 100)
@@ -264,6 +274,55 @@ def test_the_scan_of_an_iterator_sees_one_state(monkeypatch: pytest.MonkeyPatch,
     cities = accounts.values_list("city").annotate(Count("pk"))
     assert dict(cities.iterator()) == {"a": COUNT // 2, "b": COUNT // 2}
     assert not len(states_of(Account))
+
+
+@pytest.mark.usefixtures("embedded_alias", "small_pages")
+def test_an_iterator_whose_scan_keeps_losing_its_state_walks_the_records(monkeypatch: pytest.MonkeyPatch) -> None:
+    open_accounts()
+    in_a = accounts.filter(city="a")
+    queries = [
+        in_a.order_by("pk"),
+        in_a.order_by("-seat"),
+        accounts.order_by("-seat")[3:],
+        accounts.order_by("city", "-seat")[9:15],
+        accounts.filter(Q(city="a") | Q(seat__gt=20)),
+        accounts.values_list("city").annotate(Count("pk")),
+    ]
+    expected = [list(query.all()) for query in queries]
+    use_reader(monkeypatch, Account, "over the limit")
+    losses = lose_states(monkeypatch, 1000)
+    assert [list(query.iterator()) for query in queries] == expected
+    assert len(losses) <= 1000 - 5 * query_state._ATTEMPTS
+    assert in_a.in_batches().update(twin=-1) == COUNT // 2
+    assert in_a.in_batches().delete()[0] == COUNT // 2
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("embedded_alias")
+def test_a_large_export_from_a_small_store_beside_a_busy_writer(
+    define: Define, settings: Any, store_folder: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    options = {"max_bytes": 2 * 2**20, "durability": "interval", "model_prefix": ""}
+    settings.CACHES = {
+        "default": settings.CACHES["default"] | {"LOCATION": f"{store_folder}-small", "OPTIONS": options}
+    }
+    model = define(rank=f.IntegerField(db_index=True))
+    model.objects.bulk_create(model(pk=n, rank=-n) for n in range(3000))
+    use_reader(monkeypatch, model, "over the limit")
+    chance = random.Random(0)
+
+    def write_until_the_state_is_lost() -> None:
+        model(pk=0).update(rank=chance.randrange(-3000, 0))
+        while len(states_of(model)):
+            cache.set("page", chance.randbytes(100_000))
+
+    between_calls(monkeypatch, model, write_until_the_state_is_lost)
+    by_rank = model.objects.order_by("rank").values_list("pk", flat=True)
+    with pytest.raises(TooStale):
+        list(by_rank.all())
+    exported = list(by_rank.iterator())
+    exported.remove(0)
+    assert exported == list(range(2999, 0, -1))
 
 
 @pytest.mark.slow
