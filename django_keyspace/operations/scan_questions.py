@@ -77,6 +77,13 @@ class Part(NamedTuple):
     rows: Iterable[bytes]
 
 
+class ExpiringCount(NamedTuple):
+    """The number of some rows, and the first of their deadlines; 0 if none of them expires."""
+
+    number: int
+    first_deadline_ms: int
+
+
 class Choice(NamedTuple):
     """The position of the cheapest candidate, and its cost. If none is below the limit, they are None and that limit."""
 

@@ -9,8 +9,9 @@ from django_keyspace.operations import MODELS_BASE
 from django_keyspace.operations.ordered_encoding import ordered
 from django_keyspace.operations.packed_rows import pack_rows
 from django_keyspace.operations.scan_questions import Level, SliceResult
-from django_keyspace.store.records.record import payload_of
+from django_keyspace.store.records.record import deadline_of, payload_of
 from tests.contract.records import Do
+from tests.support.waiting import await_condition
 
 pytestmark = pytest.mark.contract
 RECORDS, INDEX = [(b"r", b"s")], [(b"i", b"j")]
@@ -77,3 +78,25 @@ def test_the_example_of_the_internals(do: Do) -> None:
     short_run = SliceResult(*ask(do, "slice", [by_status, by_created], [], 3, 2, 0))
     assert short_run.keys == [ordered(pk) for pk in (2, 4, 5, 6)]
     assert short_run.lead == 1
+
+
+def test_a_count_with_its_first_deadline(do: Do) -> None:
+    keys = fill(do)
+
+    def expire(row: bytes, after_ms: int) -> int:
+        do("set", MODELS_BASE, row, (1, 0, row[1:]), after_ms, "always")
+        return int(deadline_of(do("get", MODELS_BASE, row))[0])
+
+    def count(ranges: Any, probes: Any = (), rows: Any = (), most: int = 999) -> Any:
+        return ask(do, "count_expiring", [(ranges, probes, rows)], most)
+
+    assert count(RECORDS) == [100, 0]
+    even_ms = expire(b"r" + keys[40], 900_000)
+    odd_ms = expire(b"r" + keys[99], 600_000)
+    expire(b"s", 300_000)  # just beyond the range
+    assert count(RECORDS) == [100, odd_ms]
+    assert count(RECORDS, [b"e"]) == [50, even_ms]
+    assert [count(RECORDS, most=most) for most in (40, 41)] == [[40, 0], [41, even_ms]]
+    assert count([], rows=[b"r" + keys[40], b"rmissing"]) == [1, even_ms]
+    do("set", MODELS_BASE, b"r" + keys[3], (1, 0, keys[3]), 1, "always")
+    await_condition(lambda: count(RECORDS) == [99, odd_ms])

@@ -34,15 +34,8 @@ def has_tags(class_tag: str) -> bool:
 
 
 def needs_deadlines(meta: Any) -> bool:
-    """Return whether a query must load the objects that it counts, so that the running computation expires with them.
-
-    A request that is spared this work stores no tagged values.
-    """
-    if meta.timeout is None or computations.current() is None:
-        return False
-    if not has_tags(meta.label_lower):
-        return False
-    return not computations.forgo_tagged_values()
+    """Return whether a running computation has to expire with the objects that a query only counts."""
+    return meta.timeout is not None and computations.current() is not None and has_tags(meta.label_lower)
 
 
 def note_read(class_tag: str, records: Iterable[bytes] = ()) -> None:

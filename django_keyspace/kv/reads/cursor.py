@@ -12,11 +12,13 @@ plan. The keys of the results come from one read, so that objects which move in 
 from functools import partial
 from typing import Final
 
+from django_keyspace.backend.tagging.key_value_models import needs_deadlines
 from django_keyspace.exceptions import TooStale
 from django_keyspace.kv.access.base import Access
 from django_keyspace.kv.access.storage import Storage
 from django_keyspace.kv.access.transaction_access import TransactionAccess
 from django_keyspace.kv.queries.terms import Order, Term
+from django_keyspace.kv.reads.first_deadline import count_and_expire, expire_with_plan, note_found
 from django_keyspace.kv.reads.guarded_reader import GuardedReader
 from django_keyspace.kv.reads.matches import FIRST_ROWS, KeyWalk, Listing, Matches
 from django_keyspace.kv.reads.planner import QueryPlan, make_plans, total_order, walk_by_key
@@ -229,13 +231,22 @@ class Cursor:
         # pages.
         if plan.keys is not None and not _FEW < len(plan.keys) < SMALL:
             return None
-        if plan.ranges:
+        storage = self.storage
+        may_expire = needs_deadlines(storage.meta)
+        key_count: int | None
+        if plan.ranges and may_expire:
+            key_count = yield from count_and_expire(storage, self._state, plan, self._high)
+        elif plan.ranges:
             bounds = plan.bounds()
-            reply = yield from scan(self.storage, self._state, bounds, ("count", bounds, plan.probes, self._high))
-            key_count: int = reply.result
+            reply = yield from scan(storage, self._state, bounds, ("count", bounds, plan.probes, self._high))
+            key_count = reply.result
+        elif may_expire and not (yield from expire_with_plan(storage, plan)):
+            key_count = None
         else:  # single keys, or a union whose branches may list an object twice
-            listing = yield from Listing.of_all(self.storage, self._state, plan, self._where, 0)
+            listing = yield from Listing.of_all(storage, self._state, plan, self._where, 0)
             key_count = len(listing.keys)
+        if key_count is None:
+            return None
         # A small count must agree with get(), even if the index is damaged.
         must_check_records = plan.uses_index and 0 < key_count <= _FEW
         return None if must_check_records else key_count
@@ -246,6 +257,7 @@ class Cursor:
         # A short count needs only the first matches in the plan's own order, which a slice reads.
         if is_short and not plan.sort:
             records = yield from Slice(self.storage, self._state, self._where, 0, self._high).read_by(plan)
+            note_found(self.storage, records)
             return len(records)
         self.streams = is_short  # small pages let the count stop early
         matches = yield from self._open_matches(plan)
@@ -254,6 +266,7 @@ class Cursor:
             page = yield from matches.next_page()
             if page is None:
                 break
+            note_found(self.storage, page)
             match_count += len(page)
         return match_count
 

@@ -12,11 +12,13 @@ from decimal import Decimal
 from typing import Any, Final, NamedTuple
 
 from django_keyspace._utils.real_dates import REAL
+from django_keyspace.backend.tagging.key_value_models import needs_deadlines
 from django_keyspace.exceptions import TooStale
 from django_keyspace.kv.access.base import Access
 from django_keyspace.kv.access.storage import Storage
 from django_keyspace.kv.queries.lookups import Condition, joined, operands
 from django_keyspace.kv.queries.terms import Column, Row, Sort, Term, fields_of
+from django_keyspace.kv.reads.first_deadline import expire_with_plan
 from django_keyspace.kv.reads.matches import FIRST_ROWS, Listing
 from django_keyspace.kv.reads.periods import Period, excludes_none, period_of
 from django_keyspace.kv.reads.planner import QueryPlan, make_plans
@@ -107,6 +109,8 @@ class Runs:
 
         The lengths are valid only with ``needs_lengths``.
         """
+        if needs_deadlines(self._storage.meta) and not (yield from expire_with_plan(self._storage, self._plan)):
+            return None
         # A sample of one object is enough to sort the runs below.
         reply = yield from self._scan_runs(1, needs_lengths)
         if reply is None:

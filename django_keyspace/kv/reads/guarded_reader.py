@@ -17,6 +17,7 @@ from django_keyspace.kv.access.storage import Storage
 from django_keyspace.kv.access.view import Conditions, Pending, Row, Span, View
 from django_keyspace.kv.queries.terms import Order, Term
 from django_keyspace.kv.reads.batches import matching
+from django_keyspace.kv.reads.first_deadline import note_found
 from django_keyspace.kv.reads.planner import QueryPlan
 from django_keyspace.kv.reads.query_state import LATEST, QueryState
 from django_keyspace.kv.records import Found
@@ -94,6 +95,7 @@ class GuardedReader:
         """Return the number of the first matches. Where an index decides which objects match, only that is guarded."""
         self._is_count = True
         yield from self._find_matches()
+        note_found(self._storage, self._matches)
         self._state.when_answered(self._guard_count)
         return min(len(self._matches), self._limit)
 

@@ -24,7 +24,7 @@ from django_keyspace.kv.reads.scans import ScanReply, scan
 from django_keyspace.kv.records import Data, Found
 from django_keyspace.kv.writes.computed_defaults import store_defaults
 from django_keyspace.operations import PAGE_ROWS_MAX
-from django_keyspace.operations.scan_questions import SMALL, UNLIMITED, KeysResult, Part
+from django_keyspace.operations.scan_questions import SMALL, UNLIMITED, KeysResult
 from django_keyspace.operations.steps import Steps
 from django_keyspace.store.records.record import revision_of
 
@@ -258,15 +258,14 @@ class Listing(Matches):
         cls, storage: Storage, state: QueryState, plan: QueryPlan, where: Term, records_max: int = SMALL
     ) -> Steps[Listing]:
         """List all objects of a plan with one scan. Up to ``records_max`` records may come with it."""
-        leaves = plan.leaves()
-        parts = [Part(leaf.bounds(), leaf.probes, leaf.keys or ()) for leaf in leaves]
+        parts = plan.parts()
         ranges = [bounds for part in parts for bounds in part.ranges]
         reply = yield from scan(storage, state, ranges, ("keys", parts, plan.forward, records_max))
         result = KeysResult._make(reply.result)
         keys = list(chain.from_iterable(result.keys_by_part))
         listing = cls(storage, state, plan, where, reply, keys, result.records)
         if plan.branches:
-            listing._note_branches(leaves, result.keys_by_part)
+            listing._note_branches(plan.leaves(), result.keys_by_part)
         return listing
 
     def _note_branches(self, leaves: list[QueryPlan], keys_by_leaf: list[list[bytes]]) -> None:

@@ -6,7 +6,7 @@ A *row* is the key of a record or an index entry in the store, and a *key* is th
 inclusive lower and an exclusive upper row.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import batched
 from typing import Any, Final
 
@@ -16,7 +16,7 @@ from django_keyspace.operations import PAGE_ROWS_MAX, Call
 from django_keyspace.operations.scan_questions import Bounds, Ranges
 from django_keyspace.operations.scan_walker import Page, beyond
 from django_keyspace.store.reads.scans import key_of_object
-from django_keyspace.store.records.record import HEADER_BYTES
+from django_keyspace.store.records.record import HEADER_BYTES, deadline_of
 
 _FIRST_ROWS: Final = 16
 """A range of up to this many rows is short: one listing has them all."""
@@ -100,6 +100,17 @@ class PagedReader:
             if value is not None:
                 keys.append(key_of_object(row, value, self._record_prefix))
         return keys
+
+    def deadlines_in(self, bounds: Bounds) -> Iterator[list[int]]:
+        """Yield the deadline of each row of a range, in pages."""
+        rest: Bounds | None = bounds
+        while rest:
+            rows, _, rest = self.page(rest, True, PAGE_ROWS_MAX)
+            yield self.deadlines_of(rows)
+
+    def deadlines_of(self, rows: list[bytes]) -> list[int]:
+        """Return the deadlines of those of some rows that exist."""
+        return [deadline_of(value)[0] for value in self._get_values(rows) if value is not None]
 
     def records(self, keys: Sequence[bytes]) -> list[bytes | None]:
         """Return no records, so that the query loads them."""

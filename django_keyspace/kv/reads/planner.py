@@ -33,7 +33,7 @@ from django_keyspace.operations.ordered_encoding import (
     short_entry,
 )
 from django_keyspace.operations.scan_arguments import BOUND_BYTES_MAX
-from django_keyspace.operations.scan_questions import Bounds
+from django_keyspace.operations.scan_questions import Bounds, Part
 
 RANGES_MAX: Final = 1_000
 """A query reads at most this many ranges. With a longer list in ``in``, it reads one range and filters."""
@@ -202,6 +202,10 @@ class QueryPlan(NamedTuple):
         for branch in self.branches:
             bounds += branch.bounds()
         return sorted(bounds)
+
+    def parts(self) -> list[Part]:
+        """Return what each of the :meth:`leaves` reads, as a scan takes it."""
+        return [Part(leaf.bounds(), leaf.probes, leaf.keys or ()) for leaf in self.leaves()]
 
     @property
     def lookup_count(self) -> int:

@@ -13,7 +13,6 @@ import math
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from django_keyspace.backend.tagging.key_value_models import needs_deadlines, note_read
 from django_keyspace.kv.access.base import Access
 from django_keyspace.kv.access.storage import Storage
 from django_keyspace.kv.aggregates import Count, Max, Min, Reduction, Totals, fields_outside_aggregates, reductions_of
@@ -271,8 +270,7 @@ class Results:
         reductions = reductions_of(terms)
         # This also holds if there is no aggregate at all. Sums and the others need the values of every object.
         only_counts = all(isinstance(reduction.aggregate, Count) for reduction in reductions)
-        may_use_keys = only_counts and not needs_deadlines(self._storage.meta)
-        runs = (yield from Runs.of(self._access, self._state, self.where, keys)) if may_use_keys else None
+        runs = (yield from Runs.of(self._access, self._state, self.where, keys)) if only_counts else None
         rows = None
         mark = self._state.mark()
         if runs is not None:
@@ -330,7 +328,7 @@ class Results:
         only_counts = bool(reductions) and all(isinstance(reduction.aggregate, Count) for reduction in reductions)
         is_large = 0 < self._storage.alias_state.config.scan_warning_keys < loaded_count
         has_index = not self._indexed_fields().isdisjoint(fields_of(keys))
-        if only_counts and is_large and has_index and not needs_deadlines(self._storage.meta):
+        if only_counts and is_large and has_index:
             plan = yield from self.cursor.plan()
             if not plan.is_scan:  # the cursor itself warns of a scan
                 warn_of_scan(self._storage, f"{plan}; group by {', '.join(fields_of(keys))}", [])
@@ -359,20 +357,9 @@ class Results:
         """Return the number of results."""
         if self._query.merges_rows:
             return len((yield from self._next_rows([])) or ())
-        if needs_deadlines(self._storage.meta):
-            return (yield from self._count_with_deadlines())
         return (
             yield from open_cursor(self._access, self._state, self.where, (), self._query.low, self._query.high).count()
         )
-
-    def _count_with_deadlines(self) -> Steps[int]:
-        """Count by loading the records, including those before the slice, and let the running computations expire with them."""
-        cursor = open_cursor(self._access, self._state, self.where, (), 0, self._query.high)
-        match_count = 0
-        while (page := (yield from cursor.next_page())) is not None:
-            note_read(self._storage.meta.label_lower, [record for _, record in page])
-            match_count += len(page)
-        return max(match_count - self._query.low, 0)
 
     def _compute_aggregates(self, reductions: list[Reduction]) -> Steps[Row]:
         """Return a row with the result of each aggregate over all results of the query.

@@ -39,8 +39,9 @@ from django_keyspace.backend.tagging.tables import excluded_fields, tracked_tags
 from django_keyspace.backend.tagging.tracking import Tracker
 from django_keyspace.backend.tagging.views import Views
 from django_keyspace.checks.tags import check_tag_middleware, check_tracked_aliases
-from django_keyspace.exceptions import ConfigurationError, InvalidArgument, NotANumber
-from django_keyspace.kv.reads.results import Results
+from django_keyspace.exceptions import ConfigurationError, InvalidArgument, NotANumber, UnknownOperation
+from django_keyspace.kv.reads.matches import Matches
+from tests.kv.scan_limits import use_reader
 from tests.support.postgresql import running_postgresql
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -222,6 +223,7 @@ def test_values_expire_with_their_objects() -> None:
 
 class Hold(kv.Model):
     hall = models.IntegerField(db_index=True)
+    row = models.IntegerField(db_index=True, default=0)
 
     class Meta:
         app_label, using, timeout = "django_keyspace", "default", 500
@@ -243,46 +245,60 @@ COUNTS: dict[str, tuple[Callable[[], object], object]] = {
         [(0, 20), (1, 21)],
     ),
     "distinct": (Hold.objects.values("hall").distinct().count, 2),
+    "probed": (Hold.objects.filter(hall=1, row=0).count, 21),
+    "union": (Hold.objects.filter(models.Q(hall=1) | models.Q(row=7)).count, 21),
+    "keys": (Hold.objects.filter(pk__in=range(30)).count, 29),
+    "few": (Hold.objects.filter(pk__lt=4, hall=1).count, 2),
     "transaction": (lambda: in_block(Hold.objects.filter(hall=1).count), 21),
 }
 
 
 @pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("reader", ["store", "pages", "node of 0.20.0"])
 @pytest.mark.parametrize("name", COUNTS)
-def test_counts_expire_with_their_objects(name: str) -> None:
+def test_counts_expire_with_their_objects(monkeypatch: pytest.MonkeyPatch, name: str, reader: str) -> None:
     query, expected = COUNTS[name]
     tags.track()
-    Hold(hall=1).save(timeout=100)
+    Hold.objects.create(hall=1).touch(100)
     Hold.objects.bulk_create(Hold(hall=number % 2) for number in range(40))
+    use_reader(monkeypatch, Hold, reader)
+    if reader == "node of 0.20.0":
+        send = Hold._storage()._send_operation
+
+        def refuse_the_question(*call: Any) -> Any:
+            if "count_expiring" in repr(call):
+                raise UnknownOperation("There is no scan 'count_expiring'.")
+            return send(*call)
+
+        monkeypatch.setattr(Hold._storage(), "_send_operation", refuse_the_question)
     assert cache.get_or_set("value", query, 600) == query() == expected
     assert 50 < cache.ttl("value") <= 101
 
 
-def test_a_path_that_caches_nothing_counts_without_loading() -> None:
+@pytest.mark.parametrize("name", ["count", "indexed", "slice", "aggregate", "groups", "distinct", "probed", "keys"])
+def test_a_request_counts_expiring_objects_without_loading_them(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+    query, expected = COUNTS[name]
     tags.track()
     Hold(hall=1).save(timeout=100)
-    should_cache = False
-    loads = []
+    Hold.objects.bulk_create(Hold(hall=number % 2) for number in range(40))
+    monkeypatch.delattr(Matches, "next_page")
 
     def view(request: object) -> HttpResponse:
-        with patch.object(
-            Results, "_count_with_deadlines", autospec=True, side_effect=Results._count_with_deadlines
-        ) as spy:
-            count = Hold.objects.count()
-        loads.append(spy.called)
-        if should_cache:
-            cache.set("count", count, 600, tags=["holds"])
+        cache.set("value", query(), 600, tags=["holds"])
         return HttpResponse()
 
-    serve = partial(tags.TagMiddleware(view), RequestFactory().get("/"))
-    serve()
-    serve()
-    should_cache = True
-    serve()
-    assert cache.get("count") is None, "it would outlast the object"
-    serve()
-    assert loads == [True, False, False, True]
-    assert 50 < cache.ttl("count") <= 101
+    tags.TagMiddleware(view)(RequestFactory().post("/"))
+    assert cache.get("value") == expected
+    assert 50 < cache.ttl("value") <= 101
+
+
+def test_a_count_outlives_the_objects_that_it_leaves_out() -> None:
+    tags.track()
+    Hold(hall=0).save(timeout=100)
+    Hold(hall=1, row=1).save(timeout=100)
+    Hold.objects.bulk_create(Hold(hall=1) for _ in range(40))
+    assert cache.get_or_set("value", Hold.objects.filter(hall=1, row=0).count, 600) == 40
+    assert 400 < cache.ttl("value") <= 501
 
 
 def test_a_model_is_a_tag_only_once_its_changes_invalidate() -> None:
