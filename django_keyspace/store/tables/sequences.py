@@ -6,7 +6,8 @@ ids that a power cut can lose lie in the block that the checkpoint has, and reco
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any, Final
 
 from django_keyspace.operations import INT64_MAX, MODELS_BASE
 from django_keyspace.store.records.record import HEADER_BYTES, ValueType, unpack_header
@@ -38,21 +39,25 @@ def _block(payload: bytes) -> int:
     return int(payload[:20]) // BLOCK_IDS if payload.isdigit() else 0
 
 
-def skip_blocks(context: WriteContext, more: int = 0) -> None:
-    """Move each sequence to the last id of its block, or of the block that lies ``more`` blocks further."""
-    for database, handle in context.databases.items():
-        cursor = context.txn.cursor(handle)
+def list_sequences(txn: Any, databases: Mapping[int, Any]) -> list[tuple[int, bytes, bytes]]:
+    """Return the database, the key and the record of each sequence. ``databases`` has LMDB's handles by number."""
+    sequences = []
+    for database, handle in databases.items():
+        cursor = txn.cursor(handle)
         if database < MODELS_BASE or not cursor.set_range(_PREFIX):
             continue
-        # Collect them first, so that the writes below do not happen under the cursor.
-        sequences = []
         for key, stored in cursor:
             if not is_sequence(key):
                 break
-            sequences.append((key, stored))
-        for key, stored in sequences:
-            value_type, flags, _, _, deadline_ms, _ = unpack_header(stored)
-            if value_type == _INTEGER:
-                next_block = _block(stored[HEADER_BYTES:]) + more + 1
-                last_id = min(next_block * BLOCK_IDS - 1, INT64_MAX)
-                context.put(database, key, value_type, flags, b"%d" % last_id, deadline_ms, stored)
+            sequences.append((database, key, stored))
+    return sequences
+
+
+def skip_blocks(context: WriteContext, more: int = 0) -> None:
+    """Move each sequence to the last id of its block, or of the block that lies ``more`` blocks further."""
+    for database, key, stored in list_sequences(context.txn, context.databases):
+        value_type, flags, _, _, deadline_ms, _ = unpack_header(stored)
+        if value_type == _INTEGER:
+            next_block = _block(stored[HEADER_BYTES:]) + more + 1
+            last_id = min(next_block * BLOCK_IDS - 1, INT64_MAX)
+            context.put(database, key, value_type, flags, b"%d" % last_id, deadline_ms, stored)

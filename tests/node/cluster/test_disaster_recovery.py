@@ -2,6 +2,7 @@
 
 import shutil
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from random import Random
 
@@ -33,7 +34,7 @@ from django_keyspace.node.state.identity import Identity, addresses_of, member_i
 from django_keyspace.node.state.snapshot_files import Snapshot
 from django_keyspace.node.state.startup import open_state
 from django_keyspace.node.state.state_machine import Machine
-from django_keyspace.operations import Call
+from django_keyspace.operations import MODELS_BASE, Call
 from django_keyspace.operations.collections import collection_call
 from django_keyspace.store import StoreOptions
 from django_keyspace.store.files.folder import boot_id
@@ -259,6 +260,37 @@ def test_fencing_tokens_are_raised_before_a_node_can_start(tmp_path: Path, monke
         counter = node.machine.read(0, "get", *TOKEN_COUNTER)
         assert counter is not None
         assert int(payload(counter)) > LOG_MS * 1000
+
+
+@pytest.mark.parametrize(("flags", "skipped"), [([], 1_000_000), (["--skip-ids", "0"], 0), (["--skip-ids", "7"], 7)])
+def test_each_sequence_skips_ids(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, flags: list[str], skipped: int
+) -> None:
+    def draw(database: int, key: bytes) -> Call:
+        return "incr", database, key, 5, 0, None, 0
+
+    monkeypatch.setattr(keyspace_recover, "_ask_others", lambda findings, options: [])
+    monkeypatch.setattr(f"{__name__}.StoreOptions", partial(StoreOptions, databases=20))
+    stored = [(MODELS_BASE, b"sshop.order\0"), (MODELS_BASE + 19, b"sshop.order\0")]
+    unapplied = (MODELS_BASE + 1, b"sshop.item\0")
+    others = [(0, b"shop"), (MODELS_BASE, b"vshop.order\0")]
+    entries = [
+        [draw(*address) for address in (*stored, *others)],
+        [("atomic", [], [draw(*unapplied)]), draw(*others[0])],
+    ]
+    monkeypatch.setattr(
+        f"{__name__}.entry", lambda index: Entry(index, TERM, COMMANDS, pack_calls(LOG_MS, entries[index - 1]))
+    )
+    old = make_node(tmp_path / "old", last=2, commit=1, applied=1)
+    call_command("keyspace_recover", "--data", str(old), "--to", str(tmp_path / "new"), "--yes", *flags)
+    with closing(Started(tmp_path / "new")) as node:
+        counters = [int(payload(node.machine.read(0, "get", *address))) for address in (*stored, unapplied, *others)]
+    assert counters == [5 + skipped] * 3 + [10, 5]
+
+
+def test_a_negative_number_of_skipped_ids_is_refused(tmp_path: Path) -> None:
+    with pytest.raises(CommandError, match="--skip-ids must be between 0"):
+        call_command("keyspace_recover", "--data", str(tmp_path), "--to", str(tmp_path / "new"), "--skip-ids=-1")
 
 
 UPKEEP: list[Call] = [
