@@ -10,6 +10,8 @@ HAS_LOCAL_READS: Final = HAS_UNIX_SOCKETS
 """A site finds a node's store through the node's Unix socket."""
 HAS_CLUSTER_MEMBERS: Final = sys.platform != "win32"
 """A member renames and deletes files that are open."""
+HAS_PAGE_STAMPS: Final = sys.platform != "win32"
+"""A continuous backup finds changes by them. Windows uses LMDB 0.9, which has none."""
 
 
 class NotSupportedOnWindows(NotSupported, ConfigurationError):
@@ -30,6 +32,15 @@ def require_local_reads() -> None:
     if not HAS_LOCAL_READS:
         raise NotSupportedOnWindows(
             "Local reads of a node's store are not available on Windows. Remove the replica option to read from the node."
+        )
+
+
+def require_page_stamps() -> None:
+    """Raise :class:`NotSupported` if this system's LMDB does not record when a page was written."""
+    if not HAS_PAGE_STAMPS:
+        raise NotSupportedOnWindows(
+            "Continuous backups are not available on Windows. Run keyspace_backup without --follow, or run the store "
+            "and its follower on Linux."
         )
 
 

@@ -47,7 +47,7 @@ def test_only_known_metrics_are_queried(kind: str, least: int, three_nodes: Runn
     text = page(three_nodes.leader())
     known = {line.split()[2] for line in text.splitlines() if line.startswith("# TYPE ")}
     known |= {f"keyspace_{name}" for name in MORE_GAUGES}
-    known |= {"keyspace_store_up"} if kind == "alerts" else set()
+    known |= {"keyspace_store_up", "keyspace_archive_lag_seconds"} if kind == "alerts" else set()
     found = expressions(kind)
     asked = {SUFFIX.sub("", name) for expression in found for name in NAME.findall(expression)}
     assert len(found) >= least and asked and asked <= known
@@ -65,7 +65,7 @@ def test_each_rule_has_its_metrics_where_the_manual_says(
 
     for node in (one_node, three_nodes.leader()):
         ask_node(node, "exists", 0, b"durations appear with the first call")
-    collected = {sample.name for family in StoreCollector().collect() for sample in family.samples}
+    collected = {sample.name for family in StoreCollector(archives=[tmp_path]).collect() for sample in family.samples}
     of_nodes = sampled(one_node) & sampled(three_nodes.leader())
     exported = {
         "The collector": collected,

@@ -16,6 +16,7 @@ import lmdb
 from django_keyspace._platform import Channel
 from django_keyspace._platform.threads import DaemonThread
 from django_keyspace.exceptions import KeyspaceError, StorageError
+from django_keyspace.store.environment.environment import Environment
 from django_keyspace.store.errors import explain
 from django_keyspace.store.files.pacing import PIECE_BYTES
 
@@ -103,9 +104,7 @@ class StoreCopy:
             try:
                 with environment.begin_checked() as transaction:
                     self._read_results.put(self._read(transaction))
-                    self._reading_ahead = environment.read_ahead_in_steps(environment.data_bytes(transaction))
-                    next(self._reading_ahead, None)
-                    environment.lmdb.copyfd(self._channel.descriptor, compact=True, txn=transaction)
+                    self._write(environment, transaction)
             finally:
                 store.gate.leave()
         except lmdb.Error as error:
@@ -119,3 +118,9 @@ class StoreCopy:
             self._channel.finish()
             # Wake __enter__(), in case the copy failed before ``read`` returned.
             self._read_results.put(None)
+
+    def _write(self, environment: Environment, transaction: Any) -> None:
+        """Write the content of the copy to the channel."""
+        self._reading_ahead = environment.read_ahead_in_steps(environment.data_bytes(transaction))
+        next(self._reading_ahead, None)
+        environment.lmdb.copyfd(self._channel.descriptor, compact=True, txn=transaction)

@@ -42,6 +42,11 @@ def bucket_of(deadline_ms: int) -> int:
     return min((deadline_ms >> BUCKET_SHIFT) + 1, 2**32 - 1) if deadline_ms else 0
 
 
+def entry_of(bucket: int, database: int, key: bytes) -> bytes:
+    """Return the key of a record's entry in the index."""
+    return _ENTRY.pack(bucket, database) + key
+
+
 def may_have_expired(cursor: Any, database: int, now_ms: int) -> bool:
     """Return False if the index, which the cursor reads, proves that no record of a database is past its own deadline."""
     bucket = 0

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
+from hashlib import blake2b
 from typing import Any, Final, Protocol
 
 from django_keyspace import __version__
@@ -91,8 +92,16 @@ class NodeSource:
         self.kind = "node" if node.facts["role"] == ALONE else "cluster"
         self.name = node.name
         self._endpoint = node.endpoint
-        self._cluster_id = node.facts["cluster"] or ""
+        self.cluster_id = node.facts["cluster"] or ""
         self._security = security
+
+    def connect(self) -> BlockingConnection:
+        """Return a new connection to the node, for :func:`ask`."""
+        link = Link(self._endpoint, secret=self._security.secret, secret_file=self._security.secret_file)
+        deadline_at_s = steady_s() + PIECE_TIMEOUT_MS / 1000
+        return BlockingConnection(
+            link, security=self._security, deadline_at_s=deadline_at_s, timeout_ms=PIECE_TIMEOUT_MS
+        )
 
     @contextmanager
     def copy(self) -> Iterator[tuple[dict[str, Any], Iterator[bytes]]]:
@@ -100,22 +109,18 @@ class NodeSource:
 
         The chunks must be read inside the block, because the connection is closed afterwards.
         """
-        link = Link(self._endpoint, secret=self._security.secret, secret_file=self._security.secret_file)
-        deadline_at_s = steady_s() + PIECE_TIMEOUT_MS / 1000
-        connection = BlockingConnection(
-            link, security=self._security, deadline_at_s=deadline_at_s, timeout_ms=PIECE_TIMEOUT_MS
-        )
+        connection = self.connect()
         try:
-            metadata = _ask(connection, "copy_begin")
+            metadata = ask(connection, "copy_begin")
             if self.kind == "cluster":
                 # Each member has its own store id, and the next backup may be read from another member.
-                metadata["store_id"] = self._cluster_id
-            yield metadata, _read_chunks(connection, metadata["copy"])
+                metadata["store_id"] = self.cluster_id
+            yield metadata, read_chunks(connection, metadata["copy"])
         finally:
             connection.close()
 
 
-def _ask(connection: BlockingConnection, name: str, *arguments: Any) -> Any:
+def ask(connection: BlockingConnection, name: str, *arguments: Any) -> Any:
     """Run one operation on the node, and return its result. Raises the node's error, or that of the connection."""
     deadline_at_s = steady_s() + PIECE_TIMEOUT_MS / 1000
     try:
@@ -127,12 +132,12 @@ def _ask(connection: BlockingConnection, name: str, *arguments: Any) -> Any:
     return result
 
 
-def _read_chunks(connection: BlockingConnection, copy_id: int) -> Iterator[bytes]:
+def read_chunks(connection: BlockingConnection, copy_id: int) -> Iterator[bytes]:
     """Yield the chunks of a copy that a node has begun. Each reply is a checksum and a chunk, or empty at the end."""
     chunk_number = 0
     while True:
         chunk_number += 1
-        reply = _ask(connection, "copy_read", copy_id, chunk_number)
+        reply = ask(connection, "copy_read", copy_id, chunk_number)
         if not reply:
             return
         data = reply[CRC_BYTES:]
@@ -236,6 +241,19 @@ class Backup:
     damage: Damage | None = None
     earlier: str | None = None
     has_far_fewer_records: bool = False
+
+
+def site_description(target: Target) -> Description:
+    """Return the part of a backup's description that the settings supply.
+
+    The next backup to the same path compares the aliases and the location's digest, to see if it is of the same place.
+    """
+    location = target.store.path if target.store else target.name
+    return Description(
+        database=target.database if target.names_database else None,
+        aliases=target.aliases(),
+        location_id=blake2b(os.fsencode(location), digest_size=8).hexdigest(),
+    )
 
 
 def make_backup(
