@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass
 from datetime import timedelta
+from itertools import batched
 from typing import Any
 
 from django.core.cache import cache
@@ -16,6 +17,8 @@ from django_keyspace.tools.output.tables import size
 
 KEYS_SHOWN_MAX = 100
 KEYS_READ_MAX = 5000
+KEYS_CHECKED_AT_ONCE = 20
+"""Checking a key fetches its value, which may be a whole page."""
 SLOWEST_SHOWN = 12
 
 
@@ -44,10 +47,11 @@ FAMILIES = (
 
 @dataclass(frozen=True, slots=True)
 class FamilyCount:
-    """How many keys a family has."""
+    """The keys of a family that have a value, and how many others the store still holds because their tag was invalidated."""
 
     family: Family
-    keys: int
+    keys: list[str]
+    invalidated: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,6 +89,7 @@ class Report:
     size_limit: str
     durability: str
     families: list[FamilyCount]
+    invalidated_keys: int
     other_keys: int
     slowest: list[Render]
     cold_ms_max: float
@@ -97,11 +102,12 @@ def build_report(family_slug: str) -> Report:
     """Gather the report; ``family_slug`` names the family whose keys are listed, if any."""
     status: dict[str, Any] = cache.status()
     counters: dict[str, int] = status["counters"]
-    families = [FamilyCount(family, cache.count(prefix=family.prefix)) for family in FAMILIES]
-    keys_total = cache.count()
+    families = [count_family(family) for family in FAMILIES]
+    invalidated_keys = sum(line.invalidated for line in families)
+    keys_in_families = invalidated_keys + sum(len(line.keys) for line in families)
     lookups = counters["hits"] + counters["misses"]
     slowest = slowest_renders()
-    shown = next((f for f in FAMILIES if f.slug == family_slug and f.keys_are_public), None)
+    shown = next((line for line in families if line.family.slug == family_slug and line.family.keys_are_public), None)
     return Report(
         location=shown_location(),
         nodes=node_count(),
@@ -112,13 +118,25 @@ def build_report(family_slug: str) -> Report:
         size_limit=size(status["max_bytes"]),
         durability=status["durability"],
         families=families,
-        other_keys=max(0, keys_total - sum(line.keys for line in families)),
+        invalidated_keys=invalidated_keys,
+        other_keys=max(0, cache.count() - keys_in_families),
         slowest=slowest,
         cold_ms_max=max((page.cold_ms for page in slowest), default=1.0),
-        shown=shown,
-        keys=_key_lines(shown) if shown else [],
+        shown=shown.family if shown else None,
+        keys=[KeyLine(key, cache.ttl(key)) for key in shown.keys[:KEYS_SHOWN_MAX]] if shown else [],
         visitors_today=visitors.visitors_since(timedelta(days=1)),
     )
+
+
+def count_family(family: Family) -> FamilyCount:
+    """Return a family's keys. Listings still include a value whose tag was invalidated, so each key is checked."""
+    stored_keys = cache.list_keys(prefix=family.prefix, count=KEYS_READ_MAX)
+    keys = []
+    for chunk in batched(stored_keys, KEYS_CHECKED_AT_ONCE, strict=False):
+        with cache.batch() as batch:
+            replies = {key: batch.has_key(key) for key in chunk}
+        keys += [key for key, reply in replies.items() if reply.result]
+    return FamilyCount(family, keys, len(stored_keys) - len(keys))
 
 
 def slowest_renders() -> list[Render]:
@@ -149,8 +167,3 @@ def _time_read(name: str) -> float | None:
     """Return the milliseconds that reading a page takes now, or None if it isn't cached."""
     page = rendering.get_cached_page(name)
     return page.cost_ms if page else None
-
-
-def _key_lines(family: Family) -> list[KeyLine]:
-    keys = cache.list_keys(prefix=family.prefix, count=KEYS_SHOWN_MAX)
-    return [KeyLine(key, cache.ttl(key)) for key in keys]

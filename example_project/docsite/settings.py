@@ -11,6 +11,7 @@ Environment variables:
   folders.
 * ``DEMO_NODE_DATA``: folder in which ``demo --node`` lets its node keep its data (default: ``var/node``).
 * ``DEMO_CLUSTER_DATA``: the same for ``demo --cluster`` (default: ``var/cluster``).
+* ``DEMO_SQLITE``: file of the admin's users and history, see ``with_admin.py`` (default: beside the store's folder).
 * ``DEMO_TIMEOUT_MS``: how long a call to a node may take (default: 5,000).
 * ``DEMO_SECRET_KEY``: the site's secret (default: made once and kept in ``var/secret_key``).
 * ``DEMO_DEBUG``: ``1`` for Django's debug pages.

@@ -15,7 +15,7 @@ import re
 import site
 import sys
 import sysconfig
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from importlib.machinery import BuiltinImporter, ModuleSpec, PathFinder
 from pathlib import Path
@@ -25,6 +25,7 @@ from django.core.cache import cache
 from reader.topics import OTHER_TOPIC, TOPIC_OF, TOPICS
 
 CATALOGUE_KEY = "catalogue"
+INNER_NAMES_KEY = "catalogue:inner"
 CATALOGUE_TIMEOUT_S = 600
 MODULES_TAG = "modules"
 """The tag for values that depend on the installed modules. Fragments and pages that use the catalogue inherit it."""
@@ -104,19 +105,30 @@ def all_modules() -> list[Module]:
     return cache.get_or_set(CATALOGUE_KEY, _scan, CATALOGUE_TIMEOUT_S, tags=MODULES_TAG) or []
 
 
-def search(modules: list[Module], text: str) -> list[Module]:
-    """Return the modules whose name or synopsis holds ``text``, names that start with it first.
+def all_inner_names() -> list[str]:
+    """Return the full name of every module inside a package, from the cache when it is there."""
+    return cache.get_or_set(INNER_NAMES_KEY, _scan_packages, CATALOGUE_TIMEOUT_S, tags=MODULES_TAG) or []
 
-    ``modules`` are top-level ones. A module inside a package is found by its full name, and comes before them.
+
+def search(modules: list[Module], inner_names: list[str], text: str) -> list[Module]:
+    """Return the modules that match a text, the best first.
+
+    A top-level module matches if its name or synopsis holds the text. A module inside a package matches by the last parts
+    of its name, so ``mock`` finds ``unittest.mock``.
     """
     wanted = text.casefold()
 
-    def rank(module: Module) -> tuple[bool, bool, str]:
+    def rank(module: Module) -> tuple[bool, ...]:
         name = module.name.casefold()
-        return not name.startswith(wanted), wanted not in name, name
+        is_standard = module.name.partition(".")[0] in sys.stdlib_module_names
+        is_inner = "." in name
+        return not name.startswith(wanted), not (is_inner and is_standard), wanted not in name, is_inner
 
     hits = [module for module in modules if wanted in f"{module.name}\n{module.synopsis}".casefold()]
-    return [*_inner_module(text), *sorted(hits, key=rank)]
+    for name in inner_names:
+        if f".{name}".casefold().endswith(f".{wanted}") and (spec := find_module(name)):
+            hits.append(Module(name=name, synopsis=_synopsis(spec), group="", origin=""))
+    return sorted(hits, key=lambda module: (rank(module), module.name.casefold()))
 
 
 def grouped(modules: list[Module]) -> list[tuple[str, list[Module]]]:
@@ -127,14 +139,24 @@ def grouped(modules: list[Module]) -> list[tuple[str, list[Module]]]:
     return [(group, members) for group, members in groups.items() if members]
 
 
-def _inner_module(text: str) -> list[Module]:
-    """Return the module with this dotted name, as typed or in lowercase, or nothing."""
-    if "." not in text:
-        return []
-    for name in (text, text.lower()):
-        if spec := find_module(name):
-            return [Module(name=name, synopsis=_synopsis(spec), group="", origin="")]
-    return []
+def _scan_packages() -> list[str]:
+    """List the modules inside the packages, at any depth."""
+    names = set(ALIASES)
+    for module in all_modules():
+        if spec := find_module(module.name):
+            names.update(_walk_package(module.name, spec.submodule_search_locations or []))
+    return sorted(names)
+
+
+def _walk_package(package: str, folders: Iterable[str]) -> Iterator[str]:
+    """Yield the names below a package. ``pkgutil.walk_packages`` would import the packages on its way."""
+    for folder in folders:
+        for info in pkgutil.iter_modules([folder]):
+            name = f"{package}.{info.name}"
+            if name_is_allowed(name):
+                yield name
+                if info.ispkg:
+                    yield from _walk_package(name, [os.path.join(folder, info.name)])
 
 
 def _scan() -> list[Module]:

@@ -93,8 +93,10 @@ class Preload(kv.Model):
     """How many of a package's modules a background task has rendered. See ``tasks.py``."""
 
     package = models.CharField(max_length=NAME_LENGTH_MAX)
+    task_id = models.CharField(max_length=64, default="")
     total = models.PositiveIntegerField()
     done = models.PositiveIntegerField(default=0)
+    failed_names = models.JSONField(default=list)
 
     class Meta:
         using = "records"

@@ -32,8 +32,10 @@ def edit_tip(request: HttpRequest, name: str) -> HttpResponse:
     form, seen = TipForm(request.POST), request.POST.get("seen", "")
     if not form.is_valid():
         return _render_form(request, name, form, seen, status=422)
-    if not save_tip(name, seen, form.cleaned_data["tip"]):
-        return _render_form(request, name, form, get_tip(name), status=409)
+    tip = form.cleaned_data["tip"]
+    # If the same form was sent twice, the stored tip is already the wanted one.
+    if not save_tip(name, seen, tip) and (stored_tip := get_tip(name)) != tip:
+        return _render_form(request, name, form, stored_tip, status=409)
     return redirect("module", name)
 
 

@@ -55,10 +55,10 @@ def index(request: HttpRequest) -> HttpResponse:
         wait_s = check_rate_limit(request, settings.READER["searches_per_minute"])
         if wait_s:
             return _too_many_searches(request, wait_s)
-        context["found"] = catalogue.search(catalogue.all_modules(), text)
+        context["found"] = catalogue.search(catalogue.all_modules(), catalogue.all_inner_names(), text)
         # A misspelled name may occur inside another, as "emal" does in "tracemalloc".
         found_names = [module.name for module in context["found"]]
-        if not any(name.lower().startswith(text.lower()) for name in found_names):
+        if not any(f".{text}".lower() in f".{name}".lower() for name in found_names):
             context["similar"] = [name for name in names.did_you_mean(text) if name not in found_names]
     else:
         # Also a function, so a cached fragment saves loading the catalogue.

@@ -20,6 +20,7 @@ COPIED = (
     "READER",
     "BASE_DIR",
     "SWITCH",
+    "TASKS",
 )
 
 # The site's packages are importable in its own processes because manage.py stands beside them.

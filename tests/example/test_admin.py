@@ -37,6 +37,7 @@ def address(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
     code = SERVE.format(cluster=request.param == "cluster")
     command = [sys.executable, PROJECT / "manage.py", "shell", "--settings=docsite.with_admin", "-c", code]
     environment = os.environ | {"DEMO_CACHE": str(tmp_path / "cache"), "DEMO_CLUSTER_DATA": str(tmp_path / "cluster")}
+    environment["DEMO_SQLITE"] = str(tmp_path / "admin.sqlite3")  # so that the cluster's site knows the user too
     with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True) as server:
         try:
             yield next(line.split()[2] for line in server.stdout if line.startswith("Serving at "))

@@ -223,3 +223,8 @@ def test_the_settings_pass_djangos_checks(site, only_models):
 
     only_models("reader")
     assert run_checks() == []
+
+
+def test_a_note_shows_its_line_breaks(browser):
+    browser.post("/bookmarks/new/", {"module": "json", "shelf": "now", "stars": 3, "note": "<first>\r\nsecond"})
+    assert "&lt;first&gt;<br>second" in browser.get("/bookmarks/").text

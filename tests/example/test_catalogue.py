@@ -99,8 +99,8 @@ def test_search_puts_names_that_start_alike_first(site):
         Module("ZipApp", "", "", ""),
         Module("json", "", "", ""),
     ]
-    assert [module.name for module in search(modules, "zIp")] == ["ZipApp", "zipfile", "gzip", "alpha"]
-    assert search(modules, "nothing like it") == []
+    assert [module.name for module in search(modules, [], "zIp")] == ["ZipApp", "zipfile", "gzip", "alpha"]
+    assert search(modules, [], "nothing like it") == []
 
 
 def test_topics_name_no_module_twice():

@@ -234,3 +234,16 @@ def test_the_usual_commands_set_up_the_admin(tmp_path: Path) -> None:
     variables = environment(tmp_path, DJANGO_SUPERUSER_PASSWORD="pears", DJANGO_SUPERUSER_EMAIL="ada@example.org")
     for words in (["migrate"], ["createsuperuser", "--noinput", "--username=ada"], ["shell", "-c", log_in]):
         subprocess.run([sys.executable, MANAGE, *words], env=variables, check=True)
+
+
+@pytest.mark.node
+@pytest.mark.exhaustive
+def test_each_mode_has_its_own_sql_database(tmp_path: Path) -> None:
+    for flags in ([], ["--node"], ["--cluster"], ["--node"]):
+        with running_demo(tmp_path, *flags, "--port", "0") as (_, _, address):
+            assert status_of(f"{address}module/colorsys/") == 200
+    assert sorted(path.name for path in tmp_path.glob("*.sqlite3")) == [
+        "cluster.sqlite3",
+        "node.sqlite3",
+        "records.sqlite3",
+    ]

@@ -106,6 +106,15 @@ def test_save_sends_its_form_once(site_url, chrome):
         assert submissions_of_a_double_click(chrome, chrome.find_element("css selector", ".actions button")) == 1
 
 
+def test_enter_twice_sends_a_form_once_until_it_is_changed(site_url, chrome):
+    for path, name in (("bookmarks/new/", "module"), ("module/json/tip/", "tip")):
+        chrome.get(site_url + path)
+        chrome.execute_script(COUNT_SUBMISSIONS)
+        for text, submissions in (("json\n\n", 1), (".decoder\n\n", 2)):
+            chrome.find_element("name", name).send_keys(text)
+            assert chrome.execute_script("return window.submissions") == submissions
+
+
 def test_save_in_the_admin_sends_its_form_once(address, chrome):
     chrome.get(f"{address}admin/reader/bookmark/add/")
     chrome.find_element("name", "username").send_keys("ada")

@@ -57,3 +57,11 @@ def test_an_invalid_tip_changes_nothing(browser):
         assert browser.post(TIP, {"tip": tip}).status_code == 422
     assert browser.post("/module/no_such_module/tip/", {"tip": "x"}).status_code == 404
     assert caches["records"].count("tip:") == 0
+
+
+def test_a_tip_that_is_sent_twice_is_no_conflict(browser):
+    assert [browser.post(TIP, {"seen": "", "tip": tip}).status_code for tip in ("Mine", "Mine", "Other")] == [
+        302,
+        302,
+        409,
+    ]

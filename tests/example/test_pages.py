@@ -132,6 +132,18 @@ def test_forgetting_drops_rendered_pages_only(browser):
     assert 'id="recent"' in text_of(browser.get("/"))
 
 
+def test_forgotten_pages_are_not_counted_or_listed(browser):
+    def count(title):
+        return re.search(rf'{title}[^"]*"roomy">.*?"number">(\d+)<', browser.get("/cache/").text)[1]
+
+    browser.get("/module/colorsys/")
+    assert count("Rendered pages") == "1"
+    browser.post("/cache/forget/")
+    assert (count("Rendered pages"), count("View counters"), count("Invalidated")) == ("0", "1", "2")
+    page = browser.get("/cache/?keys=pages").text
+    assert "No page is cached" in page and "page:colorsys" not in page
+
+
 def test_forgetting_requires_a_csrf_token(site):
     assert Client(enforce_csrf_checks=True).post("/cache/forget/").status_code == 403
 
@@ -202,10 +214,18 @@ def test_cache_and_status_show_the_same_figures(browser):
     assert f"{tiles['Size']} <small>of {tiles['Size limit']}<" in page
 
 
-@pytest.mark.parametrize("name", ["os.path", "collections.abc", "unittest.mock", "xml.etree.ElementTree", "django.db"])
-def test_a_search_for_a_dotted_name_finds_that_module_first(browser, name):
-    found = re.findall(r'<li><a href="/module/([\w.]+)/">', text_of(browser.get("/", {"q": name})))
-    assert found[:1] == [name]
+def test_a_search_finds_a_module_inside_a_package_first(browser):
+    full_names = ["os.path", "collections.abc", "unittest.mock", "xml.etree.ElementTree", "django.db"]
+    name_by_text = {name: name for name in full_names} | {
+        "mock": "unittest.mock",
+        "ElementTree": "xml.etree.ElementTree",
+        "etree.elementtree": "xml.etree.ElementTree",
+        "json": "json",  # and not django.core.serializers.json
+    }
+    for text, name in name_by_text.items():
+        page = text_of(browser.get("/", {"q": text}))
+        assert re.findall(r'<li><a href="/module/([\w.]+)/">', page)[:1] == [name], text
+        assert "Did you mean" not in page, text
 
 
 @pytest.mark.parametrize(

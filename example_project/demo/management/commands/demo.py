@@ -1,5 +1,6 @@
 """``manage.py demo``: serve the example site, on a folder, on a node or on a cluster; or check it and exit."""
 
+import os
 import secrets
 import tempfile
 from argparse import ArgumentParser, ArgumentTypeError
@@ -20,6 +21,7 @@ from demo.node import node
 from demo.place import node_count, shown_location
 from demo.serving import HOST, PORT_MAX, NoFreePort, open_server, serving
 from demo.walk import Timing, Walk
+from demo.worker import task_worker
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.management.local_cluster import LocalCluster
 
@@ -27,8 +29,6 @@ PORT_DEFAULT = 8000
 READY = "Serving at "
 START_TIMEOUT_S = 30.0
 WATCH_EVERY_S = 1.0
-WORKER_END_TIMEOUT_S = 2.0
-"""A task that takes longer is killed, and the next run's worker rescues it."""
 
 
 class Command(BaseCommand):
@@ -83,23 +83,17 @@ class Command(BaseCommand):
                 from demo.admin_access import prepare_admin
 
                 self.stdout.write(f"To log in to the admin, open http://{HOST}:{taken}{prepare_admin()} (works once)")
-            with self.task_worker():
+            with task_worker(self.echo) as worker:
                 self.echo(f"{READY}http://{HOST}:{taken}/ (stop with Ctrl-C)")
-                server.serve_forever()
-
-    @contextmanager
-    def task_worker(self) -> Iterator[None]:
-        """Run a worker for the site's background task."""
-        worker = Child("The worker", ["keyspace_worker"], {}, lambda line: self.echo(f"[worker] {line}"))
-        try:
-            yield
-        finally:
-            worker.end(WORKER_END_TIMEOUT_S)
+                server.timeout = WATCH_EVERY_S
+                while True:
+                    server.handle_request()
+                    worker.watch()
 
     def serve_with_node(self, port: int) -> None:
         """Start a node, and the site in a process of its own that talks to it; end both in the end."""
         with node(settings.NODE_DATA_DIR, echo=lambda line: self.echo(f"[node] {line}")) as served_by:
-            environment = {"DEMO_NODE": served_by.url}
+            environment = {"DEMO_NODE": served_by.url, **_database_beside(settings.NODE_DATA_DIR)}
             with _site_process(None, port, environment, self.echo) as site:
                 while not site.ends_within(WATCH_EVERY_S):
                     if not served_by.process.is_running():
@@ -111,7 +105,7 @@ class Command(BaseCommand):
         folder = settings.CLUSTER_DATA_DIR
         self.echo(f"Starting the nodes; their data and logs are in {folder}")
         with cluster(folder) as nodes:
-            with _site_process(nodes, port, {}, self.echo) as site:
+            with _site_process(nodes, port, _database_beside(folder), self.echo) as site:
                 codes = {member.name: member.exit_code for member in nodes.nodes}
                 while not site.ends_within(WATCH_EVERY_S):
                     for member in nodes.nodes:
@@ -158,7 +152,13 @@ def _fresh_environment(folder: Path) -> dict[str, str]:
         "DEMO_RECORDS": str(folder / "records"),
         "DEMO_DEBUG": "",
         "DEMO_NODE": "",
+        "DEMO_SQLITE": "",
     }
+
+
+def _database_beside(data_folder: Path) -> dict[str, str]:
+    """Give the environment of a site whose SQL database belongs to these nodes. Their address may differ in each run."""
+    return {"DEMO_SQLITE": os.environ.get("DEMO_SQLITE") or f"{data_folder.absolute()}.sqlite3"}
 
 
 @contextmanager
