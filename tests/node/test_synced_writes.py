@@ -146,6 +146,9 @@ def test_only_durable_writes_wait_for_the_disk_and_they_share_syncs(disk: Disk) 
 
 def test_the_first_write_after_an_idle_time_takes_four_syncs(disk: Disk) -> None:
     records = durable(disk)
+    plain_cache(disk).set(
+        "page", 1
+    )  # without an evictable record, the store would be marked clean only after ten minutes
     records.set("session", 1)
     await_condition(lambda: json.loads((disk.folder / STATE_FILE).read_text())["clean"])
     await_condition(lambda: disk.syncs()[-1] == CHECKPOINT_FILE, what="no checkpoint was taken ahead of time")

@@ -36,6 +36,9 @@ _SESSION_STEPS_PER_TICK_MAX: Final = 20
 _READER_CHECK_S: Final = 60.0
 _READER_CHECK_TICKS: Final = 5
 _IDLE_TICKS_UNTIL_CLEAN: Final = 3
+_IDLE_TICKS_UNTIL_CLEAN_IF_SAFE: Final = 600
+"""For a store that loses nothing in a power cut. Leaving the clean state costs a write four more syncs, and a quiet site
+would pay them each time. All that it saves is the ids which a recovery skips."""
 _CLEAN_CHECK_TICKS: Final = 5
 """Not at each tick, because a process with another setting may still be writing, and would wait for each sync."""
 _SESSIONS_CHECK_S: Final = 30.0
@@ -251,9 +254,7 @@ class Maintenance(BaseMaintenance):
         # _is_clean means that this method has marked the store clean, and this process has not written since.
         self._is_clean &= not has_written
         # After a failed sync the store counts as unclean until this process shuts down cleanly.
-        has_fallen_idle = (
-            not self._is_clean and not self._has_sync_failed and self._idle_ticks >= _IDLE_TICKS_UNTIL_CLEAN
-        )
+        has_fallen_idle = not self._is_clean and not self._has_sync_failed and self._is_idle_long_enough()
         # A busy store is synced only for its non-evictable records. A power cut empties a busy cache in any case.
         if has_fallen_idle or (has_written and store.folder.holds_kept_records()):
             store.sync()
@@ -265,6 +266,12 @@ class Maintenance(BaseMaintenance):
             store.mark_clean()
             # If the store keeps a checkpoint, take it while idle, which saves the next write two syncs.
             store.prepare_checkpoint()
+
+    def _is_idle_long_enough(self) -> bool:
+        """Return whether no process has written for so long that the store is to be marked clean."""
+        if self._idle_ticks < _IDLE_TICKS_UNTIL_CLEAN:
+            return False
+        return self._idle_ticks >= _IDLE_TICKS_UNTIL_CLEAN_IF_SAFE or not self._store.survives_power_cut()
 
     def _clean_after_others(self) -> None:
         """With ``commit``, mark the store clean if a process with another setting has left it unclean.

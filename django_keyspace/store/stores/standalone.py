@@ -35,7 +35,7 @@ from django_keyspace.store.environment.environment import (
     unpack_meta,
 )
 from django_keyspace.store.environment.locking import LockClosed, WriterLock
-from django_keyspace.store.environment.recovery import PROGRESS_KEY, MaskedTransaction
+from django_keyspace.store.environment.recovery import PROGRESS_KEY, MaskedTransaction, evictable_counts
 from django_keyspace.store.errors import (
     DAMAGE,
     OutgrownFile,
@@ -843,6 +843,19 @@ class Store(WritableStore):
         """Return whether this process has written more since its last checkpoint than the disk syncs in a short time."""
         environment = self.handle.environment
         return environment is not None and environment.checkpoints.is_ahead_of_disk()
+
+    def survives_power_cut(self) -> bool:
+        """Return whether a return to the checkpoint would keep every record, and report no loss."""
+        folder = self.folder
+        is_covered = folder.refresh().clean is None
+        if not is_covered or folder.has_unsynced_writes() or folder.are_syncs_failing():
+            return False
+
+        def is_all_kept(txn: Any, environment: Environment) -> bool:
+            # A recovery drops the evictable records.
+            return not environment.checkpoints.is_behind() and not evictable_counts(txn, environment)
+
+        return bool(self.read_if_open("look for evictable records", is_all_kept))
 
     def prepare_checkpoint(self) -> None:
         """On a single node, save the next write to a clean store two of its syncs."""
