@@ -10,7 +10,7 @@ from django_keyspace.operations.collections import COMMANDS, OWN_COMMANDS, colle
 VALUE, PREFIX = b"value", b"new:"
 """The key of a large value, and the prefix of the keys that the samples create."""
 WRAPPERS = {"at", "once", "batch", "atomic", "script", "clear_slice", "collection_read", "collection_write"}
-INTERNAL = {"sweep", "evict", "expire_sessions", "free_leftovers"}
+INTERNAL = {"sweep", "evict", "expire_sessions", "free_leftovers", "forget"}
 
 _WORDS = {
     "hget hexists hstrlen hdel sismember smismember srem zscore zmscore zrank zrevrank zrem hmget": "{key} {member}",

@@ -20,6 +20,7 @@ BUILT_ELSEWHERE = {
     "sweep",
     "evict",
     "free_leftovers",
+    "forget",
     "expire_sessions",
     "collection_read",
     "collection_write",

@@ -17,7 +17,7 @@ from tests.store.helpers import small_options
 KEYS = (b"a", b"b", b"ca", b"cb", b"n")
 VALUES = ((1, 0, b"x"), (1, 4, b"y"), (2, 0, b"text"), (2, 16, b"12"), (2, 16, b"-"), (3, 0, b"5"), (4, 0, b"2.5"),
           (3, 4, str(2**63 - 1).encode()), (19, 0, b"raw"))  # fmt: skip
-NOT_IN_HISTORIES = {"cull", "expire_sessions", "sweep", "free_leftovers"}
+NOT_IN_HISTORIES = {"cull", "expire_sessions", "sweep", "free_leftovers", "forget"}
 
 
 @pytest.fixture

@@ -39,7 +39,7 @@ from tests.store.strategies import (
 )
 
 NEVER = ("incr", 0, b"never there", 1, None, None, 0)
-OWN_RULES = {"sweep", "free_leftovers"}
+OWN_RULES = {"sweep", "free_leftovers", "forget"}
 ELSEWHERE = {"once", "set_tagged", "expire_sessions", "collection_read", "collection_write"}
 """Operations that other tests try against a model of their own, or against Redis."""
 

@@ -31,7 +31,7 @@ from django_keyspace.store.reads.queries import READS
 from django_keyspace.store.replies import drop_excess, size_of
 from django_keyspace.store.stores.maintenance import SESSIONS_AT_A_TIME, SWEEP_RECORDS, ReplicatedMaintenance
 from django_keyspace.store.stores.writable import WritableStore
-from django_keyspace.store.tables import deduplication, expiry, leftovers, pieces
+from django_keyspace.store.tables import deduplication, expiry, forgotten, leftovers, pieces
 from django_keyspace.store.tables.pages import LostPages
 from django_keyspace.store.tables.write_transaction import WriteContext
 from django_keyspace.store.writes.apply import apply
@@ -117,6 +117,7 @@ class ReplicatedStore(WritableStore):
     def _reset(self) -> None:
         super()._reset()
         self._applied_index = 0
+        self._forgotten = forgotten.Forgotten()
         self._sessions_due_ms = 0
         self._lost_pages = LostPages()
         self._maintenance = ReplicatedMaintenance(self)
@@ -134,6 +135,13 @@ class ReplicatedStore(WritableStore):
         if self.handle.environment is None:
             self._opened()
         return self._floor_ms
+
+    @property
+    def forgotten(self) -> forgotten.Forgotten:
+        """How often, and when last, the applied entries have emptied the cache."""
+        if self.handle.environment is None:
+            self._opened()
+        return self._forgotten
 
     # ------------------------------------------------------------------------------------------------ applying
 
@@ -172,14 +180,16 @@ class ReplicatedStore(WritableStore):
                 reply_bytes += size_of(results[-1])
             if reply_bytes + context.written_bytes > _TRANSACTION_BYTES_MAX or is_too_large(context, entry.calls):
                 break
-            results.append(self._apply_entry(context, entry))
+            results.append(self.apply_entry(context, entry))
             for call in entry.calls:
                 records = len(call[1]) if call[0] == "evict" else written_keys(call)
                 context.touched += 2 * records  # each record's page, and that of its deadline
         self.dirtied_bytes += context.dirtied_bytes()
+        forgotten_now = forgotten.read(txn)
         self._commit(context, txn_id, meta.format, meta.flags, self._boot_ms())
         # The transaction has ended, so the lock forgets it.
         lock.begin.cache_clear()
+        self._forgotten = forgotten_now
         self._applied_index = context.revision
         self.counters.writes += sum(map(len, results))
         if self._upkeep and not self._maintenance.is_running:
@@ -208,14 +218,14 @@ class ReplicatedStore(WritableStore):
                 return self._begin_write(environment)[0]
 
             context.partial_commits = PartialCommits(context, commit_and_begin, failures)
-            results = self._apply_entry(context, entry)
+            results = self.apply_entry(context, entry)
             self._commit(context, context.txn.id(), meta.format, meta.flags, self._boot_ms())
             lock.begin.cache_clear()
             return results
 
         return self._write(run, self._lock_wait_s)
 
-    def _apply_entry(self, context: WriteContext, entry: LogEntry) -> list[Any]:
+    def apply_entry(self, context: WriteContext, entry: LogEntry) -> list[Any]:
         """Apply the operations of one entry by the rules of its version, and return the result or the error of each.
 
         Members of earlier releases apply an old entry too, and all must reach the same state.
@@ -310,6 +320,11 @@ class ReplicatedStore(WritableStore):
     def window_bytes(self) -> int:
         """How many bytes of writes may be in the log before they are applied. :meth:`plan` cannot evict for those."""
         return self.limit_bytes // 8
+
+    @property
+    def room_bytes(self) -> int:
+        """How much may be written before :meth:`plan` has to measure the store again."""
+        return self._admission.room_bytes
 
     def capacity_bytes(self) -> int:
         """Return the size above which :meth:`plan` refuses writes."""
@@ -438,6 +453,8 @@ class ReplicatedStore(WritableStore):
     def _open_environment(self) -> Environment:
         environment = super()._open_environment()
         self._applied_index = environment.opening_meta.revision
+        with environment.begin_checked() as txn:
+            self._forgotten = forgotten.read(txn)
         return environment
 
     def _recover(self, error: lmdb.Error, lock: WriterLock | None = None) -> None:

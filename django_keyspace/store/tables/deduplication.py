@@ -22,6 +22,9 @@ birth. So an unknown session younger than that is new. An older one is refused, 
 
 A write that changed nothing is recorded only if it is a retry (``again``). On a first attempt, applying it later would
 be equally valid. On a retry it would not, because the first attempt may still arrive afterwards.
+
+The operation ``forget`` *closes* all sessions. A closed session still answers retries from its saved results, but
+refuses every other write until it expires.
 """
 
 from __future__ import annotations
@@ -70,6 +73,8 @@ _BIRTH = struct.Struct(">Q")
 _SEQUENCE = struct.Struct(">Q")
 _APART: Final = 0xFFFF
 """Replaces a small result's length to mark a result that has a record of its own."""
+_CLOSED: Final = 2**64 - 1
+"""A session is closed if it has an empty result under this sequence, which no write can have."""
 _LOST: Final = b"L"
 """Marks a result that was too large to save."""
 
@@ -159,6 +164,8 @@ def once(
         is_applied = sequence in session.small  # which also has a mark for each large result
         if is_applied:
             return _replay_result(context, session_id, session, sequence)
+        if _CLOSED in session.small:
+            raise SessionExpired("The write's session ended when the cache was emptied. The write was not applied.")
     # To see whether this write changes anything, set aside what the transaction's earlier writes have done.
     had_changed = context.changed
     context.changed = False
@@ -231,6 +238,17 @@ def due(txn: Any, environment: Any, now_ms: int, limit: int) -> list[bytes]:
             if len(session_ids) >= limit:
                 break
     return session_ids
+
+
+def close_all(context: WriteContext) -> None:
+    """Close every stored session."""
+    flush(context)
+    session_ids = context.txn.cursor(db=context.environment.sessions).iternext(values=False)
+    # Longer keys are those of large results.
+    for session_id in [key for key in session_ids if len(key) == SESSION_ID_BYTES]:
+        if (session := _load(context, session_id)) is not None:
+            session.small[_CLOSED] = _SMALL.pack(_CLOSED, 0)
+            context.used_sessions.add(session_id)
 
 
 def expire(context: WriteContext, session_ids: Sequence[bytes]) -> int:

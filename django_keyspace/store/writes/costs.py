@@ -176,7 +176,8 @@ class Estimate:
         elif OPERATIONS[name].bounds.reads == "slice":
             result = self._rehearse_scan(name, READS[name], call[1:], txn, store)
             self.reply_bytes += size_of(result)
-        elif OPERATIONS[name].bounds.reads == "database":
+        # A forget names no database, copies nothing, and is never refused.
+        elif OPERATIONS[name].bounds.reads == "database" and name != "forget":
             self._add_scan(call, txn, store)
 
     def _until_refused[T](self, parts: Iterable[T]) -> Iterable[T]:

@@ -160,7 +160,7 @@ def test_rule_4_a_write_of_other_records_revokes_nothing(bench: Bench, call: Any
 
 def test_rule_4_every_write_that_changes_records_says_which() -> None:
     silent = {name for name, row in OPERATIONS.items() if row.writes and row.changed_keys == "none"}
-    assert silent == {"batch", "atomic", "once", "expire_sessions", "sweep", "free_leftovers"}
+    assert silent == {"batch", "atomic", "once", "expire_sessions", "sweep", "free_leftovers", "forget"}
     assert changes_of(("sweep", 10)) == []
 
 

@@ -218,6 +218,15 @@ def test_a_stored_entry_of_version_4() -> None:
     assert logged == LoggedCalls(1, 5, (("remove", 0, b"t"),), 4)
 
 
+def test_a_stored_entry_of_version_6() -> None:
+    sample = b"\x06\x92\xcf\x00\x00\x01\x00\x00\x00\x00\x00\x91\x91\xa6forget"
+    assert logged_calls(Entry(1, 1, COMMANDS, sample)) == LoggedCalls(1, 2**40, (("forget",),), 6)
+    assert entries.pack_forget(2**40) == sample
+    assert entries.is_forget(Entry(1, 1, COMMANDS, sample))
+    assert not entries.is_forget(Entry(1, 1, NOOP, sample))
+    assert not entries.is_forget(Entry(1, 1, COMMANDS, pack_calls(5, [("sweep", 0)])))
+
+
 def test_a_stored_entry_of_version_5() -> None:
     sample = b"\x05\x92\x05\x91\x92\xaefree_leftovers\xce\x00\x04\x00\x00"
     logged = logged_calls(Entry(1, 1, COMMANDS, sample))
