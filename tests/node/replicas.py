@@ -16,6 +16,7 @@ from django_keyspace.node.log.parts import Parts
 from django_keyspace.node.raft import Config, Membership, Role, SnapshotMeta, make_membership
 from django_keyspace.node.replication.driver import RaftDriver
 from django_keyspace.node.settings.runtime_settings import RuntimeSettings
+from django_keyspace.node.state.mark import Mark
 from django_keyspace.node.state.startup import open_state
 from django_keyspace.node.state.state_machine import Machine
 from django_keyspace.operations import SESSION_ID_BYTES, Call, leases
@@ -132,6 +133,8 @@ class Node:
             journal, snapshots = open_state(
                 self.disk, self.machine, bootstrap, segment_bytes=self.cluster.segment_bytes
             )
+            mark = Mark(self.disk, journal, f"boot-{self.boots}")
+            mark.recover()
         except BaseException:
             self.machine.close(clean=False)
             raise
@@ -152,6 +155,7 @@ class Node:
             scheduler=scheduler,
             writer=writer,
             journal=journal,
+            mark=mark,
             snapshots=snapshots,
             machine=self.machine,
             links=self,
@@ -196,6 +200,7 @@ class Node:
         assert self.life is not None
         self.runtime.stop()
         self.runtime.parts.writer.stop()
+        self.runtime.parts.mark.close()
         self.runtime.parts.journal.close()
         self.machine.close()
         self.life.dead = True

@@ -15,12 +15,16 @@ from django_keyspace.node.raft import Config
 from django_keyspace.node.replication.driver import RaftDriver
 from django_keyspace.node.settings.runtime_settings import RuntimeSettings
 from django_keyspace.node.state.entries import ENTRY_VERSION
+from django_keyspace.node.state.identity import IDENTITY_FILE, Identity, write_identity
+from django_keyspace.node.state.mark import Mark
 from django_keyspace.node.state.startup import open_state
 from django_keyspace.node.state.state_machine import Machine
+from django_keyspace.operations import FORGET_SINCE
 from django_keyspace.store import StoreOptions, clock
 from django_keyspace.store.stores import writable
 from django_keyspace.store.tables import deduplication, leftovers, pieces
 from tests.sim.clients import use_time_of
+from tests.sim.early import is_new_frame
 from tests.sim.leases import with_long_leases
 from tests.sim.profiles import Plan
 from tests.sim.world import Violated, World
@@ -89,7 +93,7 @@ def patched(world: World, plan: Plan) -> Iterator[None]:
         yield
 
 
-def settings_of(plan: Plan) -> RuntimeSettings:
+def settings_of(plan: Plan, *, is_old: bool = False) -> RuntimeSettings:
     """The runtime's settings in a plan."""
     return RuntimeSettings(
         tick_ms=TICK_MS,
@@ -100,6 +104,7 @@ def settings_of(plan: Plan) -> RuntimeSettings:
             inflight_messages_max=plan.inflight,
             snapshot_ticks=30,
             stuck_ticks=15,
+            light_entries_max=plan.light_entries,
         ),
         apply_here_bytes_max=plan.apply_here_bytes,
         upkeep_ms=500,
@@ -108,25 +113,29 @@ def settings_of(plan: Plan) -> RuntimeSettings:
         session_wait_ms=200,
         transfer_retry_ms=500,
         entries_max=plan.entries_max,
+        answers_early=plan.profile.answers_early and not is_old,
     )
 
 
-class _AllUpgraded(dict[str, int]):
-    """Says of every member that it reads this release's entries."""
+class _Releases(dict[str, int]):
+    """Says which entries each member reads."""
+
+    def __init__(self, cluster: SimCluster) -> None:
+        self._cluster = cluster
 
     def get(self, member: str, default: Any = None) -> int:
-        return ENTRY_VERSION
+        node = self._cluster.nodes.get(self._cluster.host_of(member) or "")
+        return FORGET_SINCE - 1 if node is not None and node.was_started_old else ENTRY_VERSION
 
 
 class SimLinks:
     """See ``interfaces.Links``."""
 
-    entry_versions: Mapping[str, int] = _AllUpgraded()
-
     def __init__(self, cluster: SimCluster, node: SimNode) -> None:
         self._cluster = cluster
         self._host = node.host
         self._id = node.id
+        self.entry_versions: Mapping[str, int] = _Releases(cluster)
 
     def connected_ms(self, member: str) -> int:
         host = self._cluster.host_of(member)
@@ -136,12 +145,36 @@ class SimLinks:
     def send(self, to: str, frame: tuple[Any, ...]) -> None:
         host = self._cluster.host_of(to)
         if host is not None:
+            if (
+                self.entry_versions.get(to, 0) < FORGET_SINCE
+                and self.connected_ms(to) > TICK_MS
+                and is_new_frame(frame)
+            ):
+                raise Violated(f"{self._id} sends {frame!r:.80} to {to}, which runs 0.20.0")
             self._cluster.network.send(self._host, self._id, host, to, frame)
 
 
 def options_of(plan: Plan) -> StoreOptions:
     """How stores are opened."""
     return StoreOptions(databases=1, max_bytes=plan.max_bytes, map_bytes=2**22, value_bytes_max=2**20)
+
+
+def open_mark(cluster: SimCluster, node: SimNode, journal: Any) -> Mark:
+    """Take a node's tail back, unless it runs 0.20.0."""
+    mark = Mark(node.disk, journal, node.boot_id)
+    node.was_started_old = node.is_old
+    if cluster.plan.profile.answers_early and not node.disk.has(IDENTITY_FILE):
+        write_identity(node.disk, Identity(*node.id.split("."), CLUSTER, initialised=True))
+    if node.is_old:
+        mark.is_sure = True
+        mark.recover = mark.close = lambda: None
+    else:
+        mark.recover = cluster.early_watch.recovers(node, mark, journal)
+    if node.fails_at_recovery:
+        node.disk.fail(node.fails_at_recovery, node.random.randrange(2))
+        node.fails_at_recovery = ""
+    mark.recover()
+    return mark
 
 
 def assemble(cluster: SimCluster, node: SimNode) -> None:
@@ -169,11 +202,12 @@ def assemble(cluster: SimCluster, node: SimNode) -> None:
         scheduler=node.scheduler,
         writer=node.make_writer(journal, lambda error: None),
         journal=journal,
+        mark=open_mark(cluster, node, journal),
         snapshots=snapshots,
         machine=machine,
         links=SimLinks(cluster, node),
         random=random,
-        settings=settings_of(plan),
+        settings=settings_of(plan, is_old=node.is_old),
         give_up=node.gives_up,
     )
     node.runtime = RaftDriver(node.id, CLUSTER, parts)

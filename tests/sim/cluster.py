@@ -17,6 +17,7 @@ from tests.sim.backlogs import BacklogWatch
 from tests.sim.checker import check
 from tests.sim.clients import Call, SimClient
 from tests.sim.door import serve
+from tests.sim.early import BurstAmbush, EarlyWatch
 from tests.sim.faults import BACKLOG_US_MAX, Spirit
 from tests.sim.history import History
 from tests.sim.leases import LeaseWatch
@@ -81,6 +82,7 @@ class SimCluster:
         self.clients: list[SimClient] = []
         self.watch = self.make_watch()
         self.lease_watch = LeaseWatch(self)
+        self.early_watch = EarlyWatch(self)
         self.network = Network(self.world, self.deliver)
         self.places = Places(self) if set(self.plan.profile.faults) & set(PLACES) else None
 
@@ -123,6 +125,8 @@ class SimCluster:
         self.spirit = self.make_spirit()
         if self.plan.profile.aims:
             self.watch.on_moment = Ambush(self.spirit).strike
+        if self.plan.profile.answers_early:
+            self.early_watch.on_moment = BurstAmbush(self).strike
         if self.plan.profile.checks_backlogs:
             BacklogWatch(self).check()
 
@@ -200,7 +204,7 @@ class SimCluster:
 
     def check(self) -> None:
         """Ask the checker about what clients have seen."""
-        pauses = any("pause" in name for name in self.plan.profile.faults)
+        pauses = self.plan.profile.answers_early or any("pause" in name for name in self.plan.profile.faults)
         slack_us = AGE_SLACK_US + (PAUSE_SLACK_US if pauses else 0)
         if "backlog" in self.plan.profile.faults:  # a node measures its long delay with a clock that drifts
             slack_us += int(self.plan.drift_max * BACKLOG_US_MAX)
@@ -275,7 +279,8 @@ class SimCluster:
         for other in self.nodes.values():
             if other is node:
                 continue
-            self.network.break_link(node.host, other.host)
+            if not self.plan.profile.answers_early:  # there, frames may outlive a restart
+                self.network.break_link(node.host, other.host)
             if told and other.life is not None:
                 delay_us = self.random.randrange(300, 5_000)
                 self.world.at(delay_us, other.life, other.lost_peer, node.id)

@@ -111,6 +111,8 @@ class LeaseHolder:
 
     def check(self) -> None:
         """Every copy that could be read now is the latest record of its key, and has not expired."""
+        if self._cluster.plan.profile.answers_early:
+            return  # a copy may be newer than every store, so only the history judges it
         watch = self._cluster.lease_watch
         reads_before = dict(self.copies._reads_by_key)
         for key in list(self.copies._epoch.copies):

@@ -14,11 +14,11 @@ from pathlib import Path
 from time import monotonic, process_time
 from traceback import format_exception
 
-from tests.sim import clock, disk, journals
+from tests.sim import clock, disk, early, journals
 from tests.sim.cluster import SimCluster
 from tests.sim.etcd import profiles as etcd_profiles
 from tests.sim.etcd.cluster import EtcdCluster
-from tests.sim.profiles import AIMED, PLACES, PROFILES
+from tests.sim.profiles import AIMED, BURSTS, PLACES, PROFILES
 
 FAULTS = tuple(sorted({name for _, profile in PROFILES for name in profile.faults} - set(PLACES)))
 AIMED_KINDS = (*journals.OVERLAPS, *(f"disk:enospc_{operation}" for operation in disk.METADATA_OPERATIONS), "reopened")
@@ -169,7 +169,7 @@ def run_many(
         until_s: begin no more after that, on the monotonic clock.
         tell: called with each outcome.
     """
-    totals = Totals(AIMED_KINDS if profile == AIMED.name else LOGS[log][1])
+    totals = Totals({AIMED.name: AIMED_KINDS, BURSTS.name: early.KINDS}.get(profile or "", LOGS[log][1]))
     source = iter(seeds)
     if jobs <= 1:
         for seed in source:

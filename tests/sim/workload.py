@@ -2,8 +2,8 @@
 
 Keys by their first letter: ``k`` and ``p`` anything, ``c`` counters (only ever added to), ``a`` an account of appended
 numbers (only ever appended to), ``t`` values with timeouts, ``e`` what may be evicted, ``n`` large values that may not,
-``q`` a list whose items fill several pages, ``h`` popular cached values, ``g`` the same with timeouts. Every value is
-written once.
+``q`` a list whose items fill several pages, ``h`` popular cached values, ``g`` the same with timeouts, ``m`` and
+``d`` cached values and counters that are written in bursts. Every value is written once.
 """
 
 from collections.abc import Callable
@@ -24,6 +24,10 @@ EVICTABLE = tuple(b"e%02d" % number for number in range(80))
 BULKY = tuple(b"n%02d" % number for number in range(14))
 POPULAR = (b"h0", b"h1", b"h2", b"hp0", b"hp1")
 FADING = (b"g0", b"g1")
+CACHED = (b"m0", b"m1", b"m2", b"mp0", b"mp1")
+CACHED_COUNTERS = (b"d0", b"d1")
+CACHED_KEYS = (*CACHED, *CACHED_COUNTERS, *POPULAR, *FADING)
+"""The keys that have only evictable records, also in a store that evicts nothing."""
 QUEUE = b"q0"
 PREFIX = b"p"
 LEVELS = ("safe", "safe", "safe", "session", "dirty")
@@ -62,6 +66,12 @@ class Workload:
         ]  # fmt: skip
         if plan.lease_ms:
             makers = [(1, self._set), (1, self._incr), (40, self._get_popular), (4, self._change_popular)]
+        if plan.profile.answers_early:
+            # Ordinary writes interrupt a burst, so they are rare. Two makers would put evictable values under their keys.
+            makers = [
+                (weight / 4, maker) for weight, maker in makers if maker not in (self._kept_large, self._presence)
+            ]
+            makers += [(30, self._change_cached), (12, self._count_cached), (14, self._get_cached)]
         if plan.timed:
             makers += [(15, self._timed), (40, self._get_timed)]
         if plan.tight:
@@ -229,6 +239,36 @@ class Workload:
     def _cached_value(self) -> tuple[int, int, bytes]:
         value_type, _, payload = self.value(self._random.choice((0, 0, 9_000)))
         return value_type, int(Flag.EVICTABLE), payload
+
+    def _change_cached(self) -> Wish:
+        random = self._random
+        key, other_key = random.sample(CACHED, 2)
+        value_type, _, payload = self.value(random.choice((0, 0, 0, 200)))
+        value = (value_type, int(Flag.EVICTABLE), payload)
+        tagged = tagged_value(value, [tag_key("", "known"), tag_key("", str(self._number))], ())
+        calls = [
+            ("set", 0, key, value, None, "always"),
+            ("set", 0, key, value, None, "absent"),
+            ("set", 0, key, value, 3_600_000, "always"),
+            ("set_tagged", 0, key, tagged, None, "always", b"", self._number.to_bytes(8)),
+            ("touch", 0, key, None),
+            ("delete", 0, key),
+            ("set_many", 0, ((key, value), (other_key, (*value[:2], payload + b"+"))), None),
+            ("delete_many", 0, (key, other_key)),
+        ]
+        return Wish("write", random.choices(calls, (12, 2, 0.5, 1, 1, 2, 0.3, 0.2))[0])
+
+    def _count_cached(self) -> Wish:
+        return Wish("write", ("incr", 0, self._random.choice(CACHED_COUNTERS), 1, 0, None, int(Flag.EVICTABLE)))
+
+    def _get_cached(self) -> Wish:
+        random = self._random
+        chance = random.random()
+        if chance < 0.05:
+            return Wish("safe", ("list", 0, b"mp", b"", False, True, 10, True))
+        if chance < 0.1:
+            return Wish("safe", ("get_many", 0, tuple(random.sample(CACHED, 2))))
+        return Wish(random.choice(LEVELS), ("get", 0, random.choice(CACHED + CACHED_COUNTERS)))
 
     def _get_timed(self) -> Wish:
         return Wish("safe", ("get", 0, self._random.choice(TIMED)))

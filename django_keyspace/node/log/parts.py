@@ -10,6 +10,7 @@ from django_keyspace.node.io.interfaces import Links, Scheduler
 from django_keyspace.node.journal import Journal
 from django_keyspace.node.journal.writer import Writer
 from django_keyspace.node.settings.runtime_settings import RuntimeSettings
+from django_keyspace.node.state.mark import Mark
 from django_keyspace.node.state.snapshot_files import SnapshotStore
 from django_keyspace.node.state.state_machine import Machine
 
@@ -29,10 +30,11 @@ class NodeParts:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Parts(NodeParts):
-    """The additional dependencies of the Raft driver: a journal and peer links."""
+    """The additional dependencies of the Raft driver: a journal, its mark, and peer links."""
 
     writer: Writer
     journal: Journal
+    mark: Mark
     links: Links
 
 

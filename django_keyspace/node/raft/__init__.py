@@ -75,6 +75,13 @@ Compaction
 15. The log may be compacted up to a durable snapshot, but never past :attr:`Status.applied`. :meth:`LogStorage.snapshot`
     returns the newest snapshot. Keeping a tail of the log spares slow followers a snapshot transfer.
 
+Light entries
+
+16. Only a driver that calls :meth:`~Raft.offer` needs this. It sends the offers and their replies itself, and answers a
+    light entry once :meth:`~Raft.report_held` covers it. Before a node reports that it holds an entry, a restart in the
+    same boot must find that entry, and any other restart must create the core with ``is_sure=False``. After it has
+    applied entries, and when it is elected, a leader calls :meth:`~Raft.report_forget` and :meth:`~Raft.pad`.
+
 What the core decides by itself
 -------------------------------
 
@@ -114,12 +121,14 @@ from .messages import (
     SnapshotMeta,
     SnapshotRequest,
     TimeoutNow,
+    UnsureVote,
     VoteRequest,
     VoteResponse,
     entry_from_wire,
     from_wire,
     to_wire,
 )
+from .offers import Way
 from .output import PeerStatus, Ready, Status
 from .reads import ReadState
 from .state import Role
@@ -166,8 +175,10 @@ __all__ = [
     "Stopped",
     "TimeoutNow",
     "TransferRefused",
+    "UnsureVote",
     "VoteRequest",
     "VoteResponse",
+    "Way",
     "bootstrap_snapshot",
     "entry_from_wire",
     "from_wire",

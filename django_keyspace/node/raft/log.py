@@ -2,9 +2,10 @@
 
 The indexes are always in this order::
 
-    applied <= handed <= min(commit, stable) <= last
+    applied <= handed <= min(commit, stable) <= flushed <= last
 
 ``stable`` is the last durable index, and ``handed`` the last one that was handed to the driver for applying.
+The entries after ``flushed`` are light ones (``offers.py``), which are not to be written yet.
 
 The *tail* holds the entries that are not durable yet. It also keeps those of the last finished write, because they are
 about to be committed and applied, and the next append refers to their term. So it begins (``_tail_first``) at
@@ -61,6 +62,7 @@ class Log:
         self._tail_first = last + 1
         self.last_index = last
         """The newest index."""
+        self.flushed = last
         self._last_handed_to_disk = last
         # The writes that were handed out and are not durable yet, oldest first.
         self._writes: deque[_Write] = deque()
@@ -85,6 +87,11 @@ class Log:
     def last_term(self) -> int:
         """The term of the newest index."""
         return self.term(self.last_index) or 0
+
+    @property
+    def synced_end(self) -> tuple[int, int]:
+        """The term and index of the last durable entry."""
+        return self.term(self.stable) or 0, self.stable
 
     def term(self, index: int) -> int | None:
         """Return the term of an index, or None if that entry is compacted or does not exist yet."""
@@ -169,6 +176,11 @@ class Log:
         if entry.index != self.last_index + 1:
             require(False, f"Entry {entry.index} does not follow {self.last_index}.")
         self._tail.append(entry)
+        self.last_index = self.flushed = entry.index
+
+    def append_light(self, entry: Entry) -> None:
+        """Append the next entry, and keep it from the disk until it is flushed."""
+        self._tail.append(entry)
         self.last_index = entry.index
 
     def first_conflict(self, entries: Sequence[Entry]) -> int | None:
@@ -191,6 +203,7 @@ class Log:
             self._tail_first = index
         self.stable = min(self.stable, index - 1)
         self.last_index = index - 1
+        self.flushed = min(self.flushed, index - 1)
         self._last_handed_to_disk = min(self._last_handed_to_disk, index - 1)
         # Writes in progress may hold the dropped entries. Their completion must not count for the replacements.
         for write in self._writes:
@@ -214,7 +227,7 @@ class Log:
         require(snapshot.index > self.commit, "A snapshot that is not newer than the log must not replace it.")
         self._tail.clear()
         self._tail_first = snapshot.index + 1
-        self.last_index = snapshot.index
+        self.last_index = self.flushed = snapshot.index
         self._last_handed_to_disk = snapshot.index
         self._handed_sizes.clear()
         self._handed_bytes = 0
@@ -228,19 +241,19 @@ class Log:
     # --- Output for the disk and the state machine --------------------------------------------------------------------
 
     def take_writes(self, number: int, snapshot: SnapshotMeta | None) -> tuple[Entry, ...]:
-        """Return the entries that were not handed out for writing yet, and remember them as the write of a `Ready`.
+        """Return the flushed entries that were not handed out yet, and remember them as the write of a `Ready`.
 
         Arguments:
             number: the number of the `Ready` that must make them durable.
             snapshot: the snapshot that it installs, if any.
         """
-        if snapshot is None and self._last_handed_to_disk >= self.last_index:
+        if snapshot is None and self._last_handed_to_disk >= self.flushed:
             return ()
         first_index = max(self._last_handed_to_disk + 1, self._tail_first)
-        entries = tuple(self._tail[first_index - self._tail_first :])
+        entries = tuple(self._tail[first_index - self._tail_first : self.flushed + 1 - self._tail_first])
         if entries or snapshot is not None:
-            self._last_handed_to_disk = self.last_index
-            self._writes.append(_Write(number, self.last_index, snapshot))
+            self._last_handed_to_disk = self.flushed
+            self._writes.append(_Write(number, self.flushed, snapshot))
         return entries
 
     def persisted(self, number: int) -> None:

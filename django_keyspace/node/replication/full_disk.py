@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from django_keyspace.exceptions import KeyspaceError, NoSpace, NotLeader
 from django_keyspace.node.log.disk_space import full_disks
-from django_keyspace.node.raft import NOOP, AppendRequest, Role
+from django_keyspace.node.raft import AppendRequest, Role
 from django_keyspace.node.raft.quorum import majority
 from django_keyspace.node.replication.member_addresses import MemberDirectory
 from django_keyspace.node.replication.member_room import RECOVERY_CHECKS, MemberRoom
@@ -67,12 +67,12 @@ class FullDisk:
 
     def acceptable_part(self, request: AppendRequest) -> AppendRequest | None:
         """Return the request up to the leader's first entry, if it has that entry and the reserve has room."""
-        for position, entry in enumerate(request.entries):
-            if entry.kind == NOOP and entry.term == request.term:
-                entries = request.entries[: position + 1]
-                if self._parts.journal.fits_reserve([*self._driver.raft.unstable_entries, *entries]):
-                    return request._replace(entries=entries)
-        return None
+        if request.prev_term == request.term or request.entries[-1].term < request.term:
+            return None
+        earlier_count = sum(entry.term < request.term for entry in request.entries)
+        entries = request.entries[: earlier_count + 1]
+        fits = self._parts.journal.fits_reserve([*self._driver.raft.unstable_entries, *entries])
+        return request._replace(entries=entries) if fits else None
 
     def write_refusal(self) -> KeyspaceError:
         """Return the error for a write to this full member.

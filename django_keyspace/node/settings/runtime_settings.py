@@ -44,6 +44,7 @@ class RuntimeSettings:
         tail_entries: entries before the snapshots that are kept for slow followers, so that a brief outage needs no snapshot.
         session_wait_ms: how long a session read waits for this node to catch up before it is sent to the leader.
         transfer_retry_ms: a snapshot's chunks are resent if they are not acknowledged within this time.
+        answers_early: whether this node takes part in early answers. Unlike the rest, this may differ between nodes.
     """
 
     tick_ms: int = ELECTION_TIMEOUT_MS // TICKS_PER_ELECTION
@@ -60,6 +61,7 @@ class RuntimeSettings:
     tail_entries: int = 10_000
     session_wait_ms: int = 100
     transfer_retry_ms: int = 1_000
+    answers_early: bool = False
 
     @property
     def election_timeout_ms(self) -> int:

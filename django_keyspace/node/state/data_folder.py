@@ -8,6 +8,7 @@
 ``store/``       a standalone node's store, unless the folder itself is a store (a site's, or a restored backup)
 ``store-N/``     the store of a node of a cluster: see ``node/state/generations.py``
 ``journal/``     its log                                 ``snapshots/``  its snapshots
+``mark.json``    with ``tail``: cache writes that the journal may lack, see ``mark.py``
 ===============  ====================================================================================================
 """
 

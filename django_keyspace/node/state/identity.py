@@ -11,6 +11,7 @@ format 1: a name       a standalone node, or one that is not configured for a cl
 + incarnation          the node is discovering its cluster, and has acknowledged nothing
 + cluster, members     it belongs to that cluster but has acknowledged nothing, so its log may be created again
 + initialised          the log exists and may hold acknowledged data; if it is missing, the node must not start
+format 3               the same, and the folder may have a mark (``mark.py``); a clean stop returns to format 2
 =====================  ==============================================================================================
 """
 
@@ -27,6 +28,7 @@ from django_keyspace.store.files.node_folder import NODE_IDENTITY_FILE
 IDENTITY_FILE: Final = NODE_IDENTITY_FILE
 FORMAT_ALONE: Final = 1
 FORMAT_CLUSTER: Final = 2
+FORMAT_MARKED: Final = 3
 _INCARNATION_BYTES: Final = 4
 _CLUSTER_BYTES: Final = 8
 
@@ -41,6 +43,7 @@ class Identity:
         cluster: the cluster's id, empty if it has none yet.
         members: the initial members of its log; empty for a node that joined later.
         initialised: whether its log has been created.
+        may_be_marked: whether the folder may have a mark, which release 0.20.0 would ignore.
     """
 
     node: str
@@ -48,6 +51,7 @@ class Identity:
     cluster: str = ""
     members: Membership = field(default_factory=Membership)
     initialised: bool = False
+    may_be_marked: bool = False
 
     @property
     def member_id(self) -> str:
@@ -122,10 +126,10 @@ def read_identity(disk: Disk, name: str = IDENTITY_FILE) -> Identity | None:
         raise ForeignStore(f"{name} is not the identity of a node. Use another data folder.")
     if fields.get("format") == FORMAT_ALONE:
         return Identity(fields["node"])
-    if fields.get("format") != FORMAT_CLUSTER:
+    if fields.get("format") not in (FORMAT_CLUSTER, FORMAT_MARKED):
         raise ForeignStore(
-            f"{name} has format {fields.get('format')!r:.40}, but this release supports {FORMAT_ALONE} and "
-            f"{FORMAT_CLUSTER}. Use the release that wrote it, or a newer one."
+            f"{name} has format {fields.get('format')!r:.40}, but this release supports {FORMAT_ALONE} to "
+            f"{FORMAT_MARKED}. Use the release that wrote it, or a newer one."
         )
     try:
         return _from_fields(fields)
@@ -141,7 +145,7 @@ def _from_fields(fields: dict[str, Any]) -> Identity:
     if not are_texts or not isinstance(fields["initialised"], bool):
         raise TypeError("a field has the wrong type")
     members = membership_from_bytes(json.dumps(fields["members"]).encode())
-    return Identity(node, incarnation, cluster, members, fields["initialised"])
+    return Identity(node, incarnation, cluster, members, fields["initialised"], fields["format"] == FORMAT_MARKED)
 
 
 def write_identity(disk: Disk, identity: Identity, name: str = IDENTITY_FILE) -> None:
@@ -153,7 +157,7 @@ def write_identity(disk: Disk, identity: Identity, name: str = IDENTITY_FILE) ->
     fields: dict[str, Any] = {"format": FORMAT_ALONE, "node": identity.node}
     if identity.incarnation:
         fields = {
-            "format": FORMAT_CLUSTER,
+            "format": FORMAT_MARKED if identity.may_be_marked else FORMAT_CLUSTER,
             "node": identity.node,
             "incarnation": identity.incarnation,
             "cluster": identity.cluster,
@@ -161,3 +165,10 @@ def write_identity(disk: Disk, identity: Identity, name: str = IDENTITY_FILE) ->
             "initialised": identity.initialised,
         }
     replace_file(disk, name, json.dumps(fields).encode() + b"\n")
+
+
+def set_may_be_marked(disk: Disk, *, may_be_marked: bool) -> None:
+    """Change the format of a member's identity, unless it has that format. Raises as :func:`write_identity` does."""
+    identity = read_identity(disk)
+    if identity is not None and identity.may_be_marked != may_be_marked:
+        write_identity(disk, replace(identity, may_be_marked=may_be_marked))

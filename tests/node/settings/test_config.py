@@ -179,7 +179,7 @@ def test_folder_in_use_names_its_holder(tmp_path: Path) -> None:
         ("rubbish", "Is .* the data folder of a node"),
         ("[]", "not the identity"),
         ('{"format": 1}', "not the identity"),
-        ('{"format": 3, "node": "n1"}', "format 3"),
+        ('{"format": 4, "node": "n1"}', "format 4"),
     ],
 )
 def test_folder_with_a_foreign_identity_file(tmp_path: Path, text: str, words: str) -> None:

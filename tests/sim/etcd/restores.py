@@ -120,7 +120,7 @@ class RestoreWatch(EtcdWatch):
             node.wipe()
             self.cluster.start_later(node)
 
-    def answered(self, call: Call, result: Any) -> None:
+    def answered(self, call: Call, result: Any, index: int | None) -> None:
         """Clients only supply the load."""
 
     def settle(self) -> None:
