@@ -19,14 +19,25 @@ from django_keyspace.kv.attempts import limited_attempts
 from django_keyspace.kv.codec.codec import make_record
 from django_keyspace.kv.errors import Conflict
 from django_keyspace.kv.writes.commits import DataChanged, SchemaChanged, TurnHeld, send_commit
-from django_keyspace.kv.writes.turns import FEW_OBJECTS, Turns, model_turn, turns_to_respect, turns_to_take
-from django_keyspace.operations import Call, Expire, ops
+from django_keyspace.kv.writes.turns import (
+    FEW_OBJECTS,
+    Turns,
+    key_turn,
+    key_turns_to_respect,
+    model_turn,
+    turns_to_respect,
+    turns_to_take,
+)
+from django_keyspace.operations import Call, Expire, changes_data, named_keys, ops
 from django_keyspace.operations.steps import Steps, map_calls
 from django_keyspace.store.records.record import payload_of
 
 
 class Commit(EffectRunner):
     """The commit of one transaction.
+
+    Arguments:
+        turns: those of a function that runs again after a conflict; None for any other block.
 
     Attributes:
         conflict: the error that the commit has raised because of a rival, if any.
@@ -37,6 +48,8 @@ class Commit(EffectRunner):
         self.conflict: Conflict | None = None
         self.contested_turns: list[bytes] = []
         self._turns = turns or Turns(transaction.view.database)
+        self._is_repeated = turns is not None
+        self._written_keys: set[bytes] = set()
         self._cache = cache = transaction.cache
         self._transaction = transaction
         # With the cache's own engine, on_error="miss" could bypass the store, and delete the block's keys later.
@@ -71,7 +84,11 @@ class Commit(EffectRunner):
         object_calls, sample_keys = view.final_calls()
         # All keys with one expiry share their new revision and deadline, so one of each is read back.
         read_back = ("get_many", view.database, list(sample_keys.values()))
-        turn_keys = turns_to_respect(_records_among(view.pending))
+        self._written_keys = {key for call in key_calls if changes_data(call) for key in named_keys(call) or ()}
+        # A block that depends on nothing, such as one that only counts, cannot be outdated while it waits.
+        can_retry = self._is_repeated or not (view.conditions or key_conditions or transaction.key_conditions)
+        turn_keys = turns_to_respect(_records_among(view.pending), can_retry)
+        turn_keys += key_turns_to_respect(self._written_keys, can_retry)
         for _ in limited_attempts(self._cache._alias_state.config.timeout_ms, "the definition of a model"):
             schemas = transaction.schemas.values()
             schema_conditions = [condition for schema in schemas for condition in schema.state.conditions]
@@ -129,9 +146,11 @@ class Commit(EffectRunner):
     def _outdated_read(self, failed_condition: tuple[int, Condition]) -> Conflict:
         database, (kind, key, *_) = failed_condition
         if database == self._cache._database:
+            object_turns = self._turns_of_changed_objects()
+            self.contested_turns = sorted({key_turn(key), *self._turns_of_changed_keys(), *object_turns})
             name = shown(key.decode(errors="replace"), 80)
             return self._conflict(f"The key {name}, which the block had read, has changed or expired")
-        self.contested_turns = self._turns_against(kind, key)
+        self.contested_turns = self._turns_against(kind, key) + self._turns_of_changed_keys()
         return self._conflict(f"Objects of {_model_prefix_in(key)} that the block had read have changed or expired")
 
     def _turns_against(self, kind: str, key: bytes) -> list[bytes]:
@@ -144,13 +163,25 @@ class Commit(EffectRunner):
         if kind == "range" or key not in read_keys or has_read_many:
             return [turn_key]
         # The same goes for the other objects that it changes, such as both accounts of a transfer.
-        changed_keys = [
-            read_key
-            for read_kind, read_key, *_ in view.conditions
-            if read_kind == "revision" and read_key in view.pending
-        ]
-        contested_keys = {key, *_records_among(changed_keys)}
+        contested_keys = {key, *self._changed_records()}
         return turns_to_take(contested_keys if len(contested_keys) <= FEW_OBJECTS else [key])
+
+    def _changed_records(self) -> list[bytes]:
+        """Return the keys of the stored objects that the block has both read and written."""
+        view = self._transaction.view
+        return _records_among(key for kind, key, *_ in view.conditions if kind == "revision" and key in view.pending)
+
+    def _turns_of_changed_objects(self) -> list[bytes]:
+        record_keys = self._changed_records()
+        return turns_to_take(record_keys) if len(record_keys) <= FEW_OBJECTS else []
+
+    def _turns_of_changed_keys(self) -> list[bytes]:
+        """Return the turns of the keys that the block has both read and written.
+
+        A key that it only reads, such as a tax rate, may be shared by blocks that have nothing else in common.
+        """
+        keys = {key for _, key, *_ in self._transaction.key_conditions} & self._written_keys
+        return sorted(map(key_turn, keys)) if len(keys) <= FEW_OBJECTS else []
 
     def _reread_schemas(self) -> Steps[None]:
         """Take over the current schemas. Raises Conflict unless the block's reads and writes still fit them."""

@@ -7,7 +7,7 @@ from django_keyspace._platform import steady_s
 from django_keyspace.backend.aliases import keyspace_cache
 from django_keyspace.backend.sync_async.effects import EffectRunner, Sleep
 from django_keyspace.kv.attempts import limited_attempts, pause_after_loss_s
-from django_keyspace.kv.writes.turns import TURN_S_MAX, Turns, model_turn
+from django_keyspace.kv.writes.turns import TURN_S_MAX, Turns, is_model_turn
 from django_keyspace.operations import MODELS_BASE
 from django_keyspace.operations.steps import Steps
 
@@ -22,13 +22,13 @@ def _note_first_loss(turn_keys: list[bytes]) -> bool:
     """
     earlier_conflicts = list(_recent_conflicts)
     _recent_conflicts.append(turn_keys)
-    is_over_objects = all(key != model_turn(key) for key in turn_keys)
+    is_over_objects = not any(map(is_model_turn, turn_keys))
     has_enough_history = len(earlier_conflicts) == _recent_conflicts.maxlen
     return is_over_objects and has_enough_history and all(map(set(turn_keys).isdisjoint, earlier_conflicts))
 
 
 class Retries(EffectRunner):
-    """The attempts of one call. After a conflict over objects, the next attempt holds their turns (``turns.py``).
+    """The attempts of one call. After a conflict over objects or keys, the next attempt holds their turns (``turns.py``).
 
     Attributes:
         turns: the commit of each attempt needs these.

@@ -71,9 +71,11 @@ class Writer(WritePlanner):
 
     Attributes:
         turns: those that the caller has taken for this write.
+        can_retry: False if the edit raises Conflict once another writer has changed its object.
     """
 
     turns: Turns | None = None
+    can_retry: bool = True
 
     def run(self, records: Iterable[tuple[bytes, bytes | None]], part_size: int | None = None) -> Steps[int]:
         """Edit objects, given by key and the record that they are believed to have. Returns how many were written.
@@ -124,7 +126,7 @@ class Writer(WritePlanner):
             turn_keys = []
             invalidation = None
             if not self.is_maintenance:  # maintenance may be part of a read, which must not wait for a turn
-                turn_keys = turns_to_respect(record_keys)
+                turn_keys = turns_to_respect(record_keys, self.can_retry)
                 if is_watched(storage):
                     invalidation = invalidation_of(storage, _changes_of(writes))
             outcome = yield from send_commit(call, len(state.conditions), turns, turn_keys, invalidation)

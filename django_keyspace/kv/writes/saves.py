@@ -196,7 +196,8 @@ def _update(access: Access, obj: Model, key: bytes, timeout: object) -> Steps[No
             assign_stored_values(access, obj, data, outdated_names)
         note_record(access, obj, record)
 
-    yield from Writer(access, edit, lambda key: timeout, on_stored).run([(key, obj._state.record)])
+    writer = Writer(access, edit, lambda key: timeout, on_stored, can_retry=not fields.guarded)
+    yield from writer.run([(key, obj._state.record)])
 
 
 def _overwrite(access: Access, obj: Model, timeout: object, raw: bool) -> Steps[bool]:

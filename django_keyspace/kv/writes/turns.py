@@ -3,6 +3,9 @@
 A *turn* is a key that expires within seconds. Other writes of its model, or of its object, require that key to be absent,
 and wait while it exists. The holder's commit deletes it. Turns only decide who goes first: revisions alone keep the data
 correct. So a writer that has waited long enough ignores them, and no call fails because of one.
+
+A write that cannot retry would wait only for the holder to outdate it. So it ignores the turn of an object or a key, until
+the holder has lost so often that it *insists*: it then stores a second key, which such writes require to be absent.
 """
 
 import asyncio
@@ -32,6 +35,9 @@ _TURN_ATTEMPTS: Final = 3
 """A turn lasts as long as this many of the holder's attempts."""
 _TURNS_MAX: Final = 4
 """A writer that loses despite so many turns takes no more, since it only stalls the others."""
+_INSISTING_TURN: Final = 3
+"""From this turn on, a holder also keeps the writes away that cannot retry."""
+_INSISTING_MARK: Final = b"!"
 _WAIT_S_MAX: Final = 5.0
 """The longest wait for one holder, which may renew its turn."""
 _QUEUE_S_MAX: Final = 60.0
@@ -55,19 +61,39 @@ def object_turn(record_key: bytes) -> bytes:
     return b"%b%0*x" % (model_turn(record_key), _CHECKSUM_DIGITS, crc32(record_key))
 
 
+def key_turn(stored_key: bytes) -> bytes:
+    """Return the key of the turn for a key of the cache. It is stored beside the models, where no listing shows it."""
+    return b"tkeys\0turn%0*x" % (_CHECKSUM_DIGITS, crc32(stored_key))
+
+
 def turns_to_take(record_keys: Collection[bytes]) -> list[bytes]:
     """Return the turns that keep other writers away from some objects."""
     turn_of = object_turn if len(record_keys) <= FEW_OBJECTS else model_turn
     return sorted(set(map(turn_of, record_keys)))
 
 
-def turns_to_respect(record_keys: Collection[bytes]) -> list[bytes]:
+def turns_to_respect(record_keys: Collection[bytes], can_retry: bool = True) -> list[bytes]:
     """Return the turns for which a write of some objects has to wait."""
     if len(record_keys) > FEW_OBJECTS:
         return sorted(set(map(model_turn, record_keys)))
     object_turns = list(map(object_turn, record_keys))
     model_turns = {turn_key[:-_CHECKSUM_DIGITS] for turn_key in object_turns}
+    if not can_retry:
+        object_turns = [turn_key + _INSISTING_MARK for turn_key in object_turns]
     return sorted(model_turns) + object_turns
+
+
+def key_turns_to_respect(stored_keys: Collection[bytes], can_retry: bool) -> list[bytes]:
+    """Return the turns for which a block that writes some keys of the cache has to wait."""
+    if len(stored_keys) > FEW_OBJECTS:
+        return []
+    mark = b"" if can_retry else _INSISTING_MARK
+    return sorted(key_turn(key) + mark for key in stored_keys)
+
+
+def is_model_turn(turn_key: bytes) -> bool:
+    """Return whether a turn covers a whole model, and not one object or key."""
+    return turn_key == model_turn(turn_key)
 
 
 class Turns:
@@ -95,7 +121,7 @@ class Turns:
         """Return the conditions that no other writer holds one of some turns."""
         if self.waited_s >= _PATIENCE_S:
             return []
-        # The key of a model's turn is a prefix of those of its objects.
+        # The key of a model's turn is a prefix of those of its objects, which in turn begin their insisting keys.
         return [(self._database, ("absent", key)) for key in turn_keys if not key.startswith(self.held)]
 
     def wait_for(self, turn_key: bytes) -> Steps[None]:
@@ -123,6 +149,8 @@ class Turns:
         self._token = self._token or _thread_name() + os.urandom(8)
         self._taken_count += 1
         watched_keys = sorted({*turn_keys, *map(model_turn, turn_keys)})
+        if self._taken_count >= _INSISTING_TURN:
+            turn_keys = [*turn_keys, *(key + _INSISTING_MARK for key in turn_keys if not is_model_turn(key))]
         while self._taken_count <= _TURNS_MAX and self.queued_s < _QUEUE_S_MAX:
             began_s = steady_s()
             records = yield from ops.get_many(self._database, watched_keys)

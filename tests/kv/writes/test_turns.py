@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
+from django.core.cache import caches
 from django.db import models as f
 from django.db.models import F, Max, Sum
 
@@ -75,11 +76,12 @@ def view(pk: int) -> None:
 
 
 @contextlib.contextmanager
-def held_elsewhere(turn_key: bytes) -> Iterator[None]:
+def held_elsewhere(turn_key: bytes, losses: int = 1) -> Iterator[None]:
     storage = Product._storage()
     holder = turns.Turns(storage.database)
     with ThreadPoolExecutor(1) as thread:
-        assert thread.submit(storage._run, holder.take([turn_key], 0)).result()
+        for _ in range(losses):
+            assert thread.submit(storage._run, holder.take([turn_key], 0)).result()
     try:
         yield
     finally:
@@ -115,28 +117,59 @@ def sell_in_a_block() -> None:
 
 
 WRITES: dict[str, Callable[[], object]] = {
-    "save": lambda: products.get(pk=1).save(),
+    "save of a field": lambda: products.get(pk=1).save(update_fields=["left"]),
     "incr": lambda: Product(pk=1).incr("views"),
     "async incr": lambda: asyncio.run(Product(pk=1).aincr("views")),
     "delete": lambda: Product(pk=1).delete(),
     "delete by query": lambda: products.filter(pk__lte=2).delete(),
     "update": lambda: products.filter(pk__lte=2).update(left=0),
     "in batches": lambda: products.in_batches().filter(pk__lte=2).update(left=0),
+    "function": kv.atomic(retry=True)(sell_in_a_block),
+}
+WRITES_WITHOUT_RETRY: dict[str, Callable[[], object]] = {
+    "save": lambda: products.get(pk=1).save(),
     "block": sell_in_a_block,
 }
+
+
+def assert_waits(
+    write: Callable[[], object], turn: contextlib.AbstractContextManager[None], pauses: list[float]
+) -> None:
+    record = products.get(pk=1)._state.record
+    with ThreadPoolExecutor(1) as thread:
+        with turn:
+            writing = thread.submit(write)
+            await_condition(lambda: len(pauses) > 1)
+            assert products.get(pk=1)._state.record == record
+        writing.result()
+    assert [product._state.record for product in products.filter(pk=1)] != [record]
 
 
 @pytest.mark.parametrize("is_of_model", [False, True])
 @pytest.mark.parametrize("write", WRITES)
 def test_a_write_waits_for_the_holder(write: str, is_of_model: bool, pauses: list[float]) -> None:
+    assert_waits(WRITES[write], held_elsewhere(MODEL_TURN if is_of_model else turn_of(1)), pauses)
+
+
+def test_a_merged_save_waits_for_the_holder(pauses: list[float], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Product._storage().meta, "merge_saves", True)
+    assert_waits(WRITES_WITHOUT_RETRY["save"], held_elsewhere(turn_of(1)), pauses)
+
+
+@pytest.mark.parametrize("write", WRITES_WITHOUT_RETRY)
+def test_a_write_that_cannot_retry_goes_before_a_holder(write: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(turns, "random_pause_s", lambda longest_s: pytest.fail("it has waited"))
     record = products.get(pk=1)._state.record
-    with ThreadPoolExecutor(1) as thread:
-        with held_elsewhere(MODEL_TURN if is_of_model else turn_of(1)):
-            writing = thread.submit(WRITES[write])
-            await_condition(lambda: len(pauses) > 1)
-            assert products.get(pk=1)._state.record == record
-        writing.result()
-    assert [product._state.record for product in products.filter(pk=1)] != [record]
+    with held_elsewhere(turn_of(1), losses=2):
+        WRITES_WITHOUT_RETRY[write]()
+    assert products.get(pk=1)._state.record != record
+
+
+@pytest.mark.parametrize("is_of_model", [False, True], ids=["third of an object", "first of the model"])
+@pytest.mark.parametrize("write", WRITES_WITHOUT_RETRY)
+def test_a_write_that_cannot_retry_waits_for_some_turns(write: str, is_of_model: bool, pauses: list[float]) -> None:
+    turn = held_elsewhere(MODEL_TURN) if is_of_model else held_elsewhere(turn_of(1), losses=3)
+    assert_waits(WRITES_WITHOUT_RETRY[write], turn, pauses)
 
 
 def test_the_turn_of_an_object_holds_up_no_other(pauses: list[float]) -> None:
@@ -290,7 +323,7 @@ def test_a_rival_in_the_own_thread_does_not_wait_and_a_loser_stops_taking_turns(
             view(1)
 
     repeated(sell, is_async)
-    assert turn_counts == [0, 1, 1, 1, 1, 0, 0]
+    assert turn_counts == [0, 1, 1, 2, 2, 0, 0]  # from the third on, a turn has its insisting key
 
 
 def test_a_holder_that_has_to_wait_gives_up_its_turn() -> None:
@@ -391,3 +424,79 @@ def test_scattered_conflicts_take_a_turn_only_after_a_second_loss() -> None:
     assert attempts_with_a_turn(5, losses=1) == [False, False]
     assert attempts_with_a_turn(5, losses=1) == [False, True]
     assert attempts_with_a_turn(6, losses=2) == [False, False, True]
+
+
+# ------------------------------------------------------------------------------------------------- keys
+
+
+@pytest.fixture
+def records(alias: Any, settings: Any) -> Iterator[Any]:
+    """The alias "default" is durable, so that blocks depend on the keys that they read."""
+    entry = settings.CACHES["default"]
+    settings.CACHES = {"default": entry | {"OPTIONS": entry["OPTIONS"] | {"evictable": False}}}
+    caches["default"].set_many({"tax": 20, "tea": 100, "jam": 100}, None)
+    yield caches["default"]
+    assert held_key_turns() == []
+
+
+def held_key_turns() -> list[bytes]:
+    return [key for page in Product._storage().pages(b"tkeys") for key, _ in page]
+
+
+def turn_of_key(key: str) -> bytes:
+    return turns.key_turn(caches["default"]._key(key, None))
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize("lost", ["tea", "tax", "product"])
+def test_a_function_takes_the_turns_of_what_it_has_lost_and_changes(records: Any, lost: str, is_async: bool) -> None:
+    seen_turns = []
+
+    def sell() -> None:
+        seen_turns.append({*held_key_turns(), *held_turns()})
+        records.get("tax")
+        Product(pk=1).incr("left", -1)
+        with records.atomic() as block:
+            block.set("tea", records.get("tea") - 1, None)
+            block.incr("jam")
+        if len(seen_turns) == 1:
+            view(1) if lost == "product" else outside(lambda: records.incr(lost))
+
+    repeated(sell, is_async)
+    lost_turns = {turn_of_key("tax")} if lost == "tax" else set()
+    assert seen_turns == [set(), {turn_of(1), turn_of_key("tea"), *lost_turns}]
+    assert records.get("jam") == 101
+
+
+def sell_key(key: str, reads: bool) -> None:
+    with kv.atomic() as block:
+        if reads:
+            caches["default"].get_many(["tax", key])
+        block.decr(key)
+
+
+@pytest.mark.parametrize(
+    ("retry", "reads", "losses"),
+    [(True, True, 1), (False, False, 1), (False, True, 3)],
+    ids=["function", "blind", "third"],
+)
+def test_a_block_waits_for_the_turn_of_a_key_that_it_writes(
+    records: Any, retry: bool, reads: bool, losses: int, pauses: list[float]
+) -> None:
+    with ThreadPoolExecutor(1) as thread:
+        with held_elsewhere(turn_of_key("tea"), losses):
+            selling = thread.submit(kv.atomic(retry=retry)(sell_key), "tea", reads)
+            await_condition(lambda: len(pauses) > 1)
+            assert records.get("tea") == 100
+        selling.result()
+    assert records.get("tea") == 99
+
+
+def test_the_turn_of_a_key_holds_up_neither_its_readers_nor_a_block_that_it_would_outdate(
+    records: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(turns, "random_pause_s", lambda longest_s: pytest.fail("it has waited"))
+    with held_elsewhere(turn_of_key("tax"), losses=3), held_elsewhere(turn_of_key("tea")):
+        kv.atomic(retry=True)(sell_key)("jam", reads=True)
+        sell_key("tea", reads=True)
+    assert records.get_many(["tea", "jam"]) == {"tea": 99, "jam": 99}
