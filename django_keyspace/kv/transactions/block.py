@@ -23,6 +23,7 @@ from django_keyspace.backend.direct_writes import (
     require_inherited_commit,
 )
 from django_keyspace.backend.sync_async.shielding import call_in_thread, run_to_completion
+from django_keyspace.backend.tagging.transactions import open_transactions
 from django_keyspace.exceptions import InvalidArgument, NotSupported, TransportError, UnknownOutcome
 from django_keyspace.kv.access.rollbacks import refuse_broken_transaction, warn_on_rollback
 from django_keyspace.kv.access.transaction import Transaction, open_transaction
@@ -41,6 +42,7 @@ _INTEGRITY_ERRORS: Final = (CheckViolation, ConstraintViolation, DuplicateValue)
 So a block that one of them ends verifies its reads, and raises Conflict instead if they are outdated.
 """
 _ERROR_AFTER_COMMIT: Final = "An error has followed the commit of a kv.atomic() block, whose writes stay."
+_COMMITTED_NOTE: Final = "The kv.atomic() block was committed before this error."
 
 
 class _Outermost:
@@ -58,7 +60,9 @@ class _Outermost:
         self.transaction = Transaction(alias, cache, is_repeated=retries is not None, may_guess=may_guess)
         self.commit = Commit(self.transaction, retries.turns if retries else None)
         self._retries = retries
-        self._interrupts: list[Exception] = []  # those that have come after the commit
+        # The errors that have come after the commit, and must not be only logged.
+        self._interrupts: list[Exception] = []
+        self._breaking_errors: list[Exception] = []
 
     def __enter__(self) -> Atomic:
         self.transaction.begin()
@@ -86,7 +90,7 @@ class _Outermost:
             if self._may_be_due_to_rival(error):
                 self.commit._run(self.commit.verify_reads())
             return
-        with self._raising_interrupt_last():
+        with self._raising_after_callbacks():
             self._commit()
 
     def _commit(self) -> None:
@@ -115,7 +119,7 @@ class _Outermost:
             if self._may_be_due_to_rival(error):
                 await self.commit._arun(self.commit.verify_reads())
             return
-        with self._raising_interrupt_last():
+        with self._raising_after_callbacks():
             await run_to_completion(self._acommit())
 
     async def _acommit(self) -> None:
@@ -130,8 +134,11 @@ class _Outermost:
                     await announcement.aannounce(unknown)
             raise
         for announcement in announcements:
-            with self._logging_errors():
+            try:
                 await announcement.aannounce()
+            except Exception as error:
+                # SQL transactions belong to the thread of the sync receivers.
+                await call_in_thread(functools.partial(self._note_error_after_commit, error))
         if self.transaction.callbacks:
             await call_in_thread(self._run_callbacks)
 
@@ -167,7 +174,7 @@ class _Outermost:
             for callback in self.transaction.callbacks:
                 callback()
         except Exception as error:
-            error.add_note("The kv.atomic() block was committed before this error.")
+            error.add_note(_COMMITTED_NOTE)
             raise
 
     @contextmanager
@@ -181,20 +188,33 @@ class _Outermost:
     def _note_error_after_commit(self, error: Exception) -> None:
         if is_from_signal_handler(error):
             self._interrupts.append(error)
-        else:
-            logger.error(_ERROR_AFTER_COMMIT, exc_info=error)
+            return
+        logger.error(_ERROR_AFTER_COMMIT, exc_info=error)
+        # Django would roll such a transaction back in silence, and the caller would report a success.
+        if any(map(_is_broken, open_transactions())):
+            error.add_note(_COMMITTED_NOTE)
+            self._breaking_errors.append(error)
 
     @contextmanager
-    def _raising_interrupt_last(self) -> Iterator[None]:
-        """Raise a receiver's interrupt, such as Celery's soft time limit, only after the invalidations and callbacks."""
+    def _raising_after_callbacks(self) -> Iterator[None]:
+        """Raise a receiver's interrupt, such as Celery's soft time limit, or its error that has broken an SQL transaction.
+
+        The invalidations and callbacks run first.
+        """
         try:
             yield
         except Exception as later_error:
-            if self._interrupts:
-                raise self._interrupts[0] from later_error
+            if errors := self._interrupts or self._breaking_errors:
+                raise errors[0] from later_error
             raise
-        if self._interrupts:
-            raise self._interrupts[0]
+        if errors := self._interrupts or self._breaking_errors:
+            raise errors[0]
+
+
+def _is_broken(connection: Any) -> bool:
+    """Return whether a connection's open SQL transaction can no longer commit. This may send a query."""
+    # Django marks the transaction after a failed write of a model. PostgreSQL also aborts it after any other failed query.
+    return bool(connection.needs_rollback or (connection.connection is not None and not connection.is_usable()))
 
 
 class _Inner:
