@@ -65,6 +65,10 @@ class Access(ABC):
         """Note that the site's code has written objects."""
 
     @abstractmethod
+    def note_needless_write(self) -> None:
+        """Note that the site's code has found the object that it would have created."""
+
+    @abstractmethod
     def remember_state(self, obj: Model, markers: Iterable[str]) -> None:
         """Prepare for a write that changes ``obj._state``, and removes the attributes named by ``markers``."""
 

@@ -58,6 +58,9 @@ class StoreAccess(Access):
     def note_write(self) -> None:
         warn_on_rollback(self.storage.meta.label)
 
+    def note_needless_write(self) -> None:
+        """Outside a block, that is a read like any other, which waits for no sync."""
+
     def remember_state(self, obj: Model, markers: Iterable[str]) -> None:
         """A committed write is never taken back."""
 

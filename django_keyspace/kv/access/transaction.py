@@ -130,6 +130,8 @@ class Transaction:
         schemas: the written models, each with the schema of its first write.
         queried_indexes: the names of the indexes that queries have read, by model.
         announcements, callbacks: what follows the commit, in this order.
+        confirms_writes: whether the block has looked for objects that it would write. If it writes none, it still tells
+            its caller that they are stored, as ``get_or_create()`` does for a repeated request.
         has_handed_over: whether a Celery task has sent its successor from the block. Another run would do that job's
             work twice.
         lock: the block's tasks may run in several threads.
@@ -150,6 +152,7 @@ class Transaction:
         self.queried_indexes: defaultdict[Storage, set[str]] = defaultdict(set)
         self.announcements: list[Announcement] = []
         self.callbacks: list[Callable[[], object]] = []
+        self.confirms_writes = False
         self.has_handed_over = False
         self.lock = threading.RLock()
         self._jobs: list[None] = []  # a list, so that a failed inner block takes its jobs back
@@ -326,6 +329,7 @@ class Transaction:
         rows = yield from self.view.fetch(keys)
         with self.lock:
             self.view.guard(rows, is_for_write)
+            self.confirms_writes |= is_for_write
         return [row.visible for row in rows]
 
     def apply(self, storage: Storage, state: IndexState, call: Call) -> list[bytes | None] | None:

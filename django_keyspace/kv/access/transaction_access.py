@@ -74,6 +74,9 @@ class TransactionAccess(Access):
     def note_write(self) -> None:
         """A pending write stays only once it is committed, so the commit notes it."""
 
+    def note_needless_write(self) -> None:
+        self.transaction.confirms_writes = True
+
     def remember_state(self, obj: Model, markers: Iterable[str]) -> None:
         self.transaction.objects.remember_state(obj, markers)
         if self.storage.meta.calls_save_base:

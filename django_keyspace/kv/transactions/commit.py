@@ -8,7 +8,7 @@ entry.
 
 import contextlib
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, Final
 
 from django_keyspace._utils.quoting import shown
 from django_keyspace.backend.sync_async.effects import EffectRunner
@@ -31,6 +31,8 @@ from django_keyspace.kv.writes.turns import (
 from django_keyspace.operations import Call, Expire, changes_data, named_keys, ops
 from django_keyspace.operations.steps import Steps, map_calls
 from django_keyspace.store.records.record import payload_of
+
+_ABSENT_KEY: Final = b"tnever stored"
 
 
 class Commit(EffectRunner):
@@ -69,8 +71,22 @@ class Commit(EffectRunner):
         if self._transaction.view.pending:
             return (yield from self._send([], []))
         yield from self._turns.release()
+        if sync_calls := self._sync_calls():
+            yield from ops.atomic([], sync_calls)
         self._transaction.is_committed = True
         return True, []
+
+    def _sync_calls(self) -> list[Call]:
+        """Return a write that changes nothing, if the block confirms objects without writing any.
+
+        Their writer may still be waiting for the disk, and a write on a durable alias waits for all earlier ones.
+        """
+        transaction = self._transaction
+        if transaction.view.pending or not transaction.confirms_writes:
+            return []
+        if not self._cache._alias_state.config.sync_rule.syncs_every_write:
+            return []
+        return [("delete", transaction.view.database, _ABSENT_KEY)]
 
     def _add_objects(self, call: Call) -> Steps[Any]:
         if call[0] != "atomic":
@@ -94,7 +110,7 @@ class Commit(EffectRunner):
             schema_conditions = [condition for schema in schemas for condition in schema.state.conditions]
             on_objects = [*schema_conditions, *self._object_read_conditions()]
             conditions = [*on_objects, *key_conditions, *self._key_read_conditions()]
-            call = ("atomic", conditions, [*key_calls, *object_calls, read_back])
+            call = ("atomic", conditions, [*key_calls, *object_calls, *self._sync_calls(), read_back])
             match (yield from send_commit(call, len(schema_conditions), self._turns, turn_keys)):
                 case SchemaChanged():
                     yield from self._reread_schemas()

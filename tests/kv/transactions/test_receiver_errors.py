@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from asgiref.sync import async_to_sync
 from django.contrib.contenttypes.models import ContentType
-from django.db import DatabaseError, IntegrityError, connection, transaction
+from django.db import DatabaseError, IntegrityError, connection, connections, transaction
 
 from django_keyspace import kv
 from tests.kv.transactions.shop import Ticket, receiving
@@ -71,10 +71,10 @@ def test_so_is_one_after_which_the_database_refuses_queries(monkeypatch: pytest.
     """PostgreSQL does so after any failed query, of which Django takes no note."""
 
     def query_and_abort(**details: object) -> None:
-        monkeypatch.setattr(connection, "is_usable", lambda: False)
+        patch.setattr(type(connections["default"]), "is_usable", lambda self: False)
         connection.cursor().execute("SELECT nonsense")
 
-    with pytest.raises(DatabaseError, match="nonsense"), invoiced(query_and_abort):
+    with monkeypatch.context() as patch, pytest.raises(DatabaseError, match="nonsense"), invoiced(query_and_abort):
         kv.atomic(sell)([])
 
 
