@@ -1,6 +1,10 @@
 """The Django app: registers system checks and the hooks that isolate tests. It opens nothing."""
 
+import sys
+from typing import Any
+
 from django.apps import AppConfig
+from django.db.models.signals import pre_migrate
 
 
 class KeyspaceConfig(AppConfig):
@@ -16,5 +20,13 @@ class KeyspaceConfig(AppConfig):
         from django_keyspace.testing import hooks
 
         hooks.install()
+        pre_migrate.connect(_protect_inherited_records, sender=self)  # each flush would send post_migrate too
         if tasks_alias() is not None:
             from django_keyspace.task_backend import models  # noqa: F401
+
+
+def _protect_inherited_records(stdout: Any = None, **kwargs: object) -> None:
+    from django_keyspace.tools.records.inherited_records import protect_inherited_records
+
+    for message in protect_inherited_records():
+        (stdout or sys.stdout).write(f"{message}\n")

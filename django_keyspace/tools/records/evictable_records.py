@@ -3,9 +3,9 @@
 A record keeps its flag when its alias's settings change, until the alias writes it.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from time import monotonic
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from django_keyspace.backend import DjangoRedisCache
 from django_keyspace.backend.aliases import alias_config, keyspace_cache
@@ -145,6 +145,14 @@ class EvictableClientKeys(EvictableRecords):
         self._exempt_prefixes = tuple(prefixes.values())
         self._has_exempt_records = True
         self.evictable_alias = next((name for name, prefix in prefixes.items() if not prefix), None)
+
+
+def has_room_to_rewrite(status: Mapping[str, Any]) -> bool:
+    """Return whether the store with this status is at most half full, so that rewriting its records evicts none.
+
+    A collection exists twice for a moment, and a value that was stored in pieces then takes whole pages.
+    """
+    return not 0 < status["max_bytes"] < 2 * status["used_bytes"]
 
 
 def _evictable_prefixes(target: Target) -> dict[str, bytes]:

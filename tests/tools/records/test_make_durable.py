@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from django.core.cache import caches
 
+from django_keyspace.exceptions import NoConnection
 from django_keyspace.management.commands import keyspace_status
 from django_keyspace.tools.records.evictable_records import EvictableRecords
 from tests.management.conftest import Place, Ran, alias_at, run
@@ -140,3 +141,49 @@ def test_it_asks_before_it_risks_evictions(tmp_path: Path, settings: Any) -> Non
     assert cache.count() == 700 and "raise max_bytes" in str(refused.error)
     assert "is full and evicted" in run("keyspace_make_durable", "--alias", "records", "--yes").out
     assert make_durable().out == "0 records made durable.\n"
+
+
+def migrate() -> str:
+    ran = run("migrate", verbosity=0)
+    assert ran.code == 0, ran.error
+    return ran.out
+
+
+@pytest.mark.django_db(transaction=True)
+def test_migrate_makes_them_durable(place: Place, settings: Any) -> None:
+    cache = use(settings, alias_at(place.location, evictable=True))
+    cache.set("invoice", 7, None)
+    cache.set("session", "ada", 600)
+    assert migrate() == ""
+    cache = use(settings, alias_at(place.location))
+    assert migrate() == "Made 2 records of the alias 'records' durable.\n"
+    with cache.lock("deploy"):
+        assert migrate() == ""
+    cache._execute(("clear", cache._database, False))  # as an evictable alias would
+    assert cache.get_many(["invoice", "session"]) == {"invoice": 7, "session": "ada"}
+    assert cache.ttl("session")
+
+
+@pytest.mark.django_db(transaction=True)
+def test_migrate_leaves_a_full_store_to_the_command(tmp_path: Path, settings: Any) -> None:
+    cache = use(settings, alias_at(tmp_path, evictable=True, max_bytes="2M"))
+    for number in range(2000):
+        cache.set(f"session:{number}", os.urandom(1000))
+    session_count = cache.count()
+    cache = use(settings, alias_at(tmp_path, max_bytes="2M"))
+    assert "more than half full. Run manage.py keyspace_make_durable --alias records." in migrate()
+    assert cache.count() == session_count
+
+
+@pytest.mark.django_db(transaction=True)
+def test_migrate_creates_no_store_and_outlasts_a_failing_one(
+    tmp_path: Path, settings: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(*arguments: object) -> None:
+        raise NoConnection("No node answers.")
+
+    cache = use(settings, alias_at(tmp_path / "records"))
+    assert (migrate(), (tmp_path / "records").exists()) == ("", False)
+    cache.set("invoice", 7)
+    monkeypatch.setattr(EvictableRecords, "count", fail)
+    assert "could not be checked for evictable records: No node answers." in migrate()
