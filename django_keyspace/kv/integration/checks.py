@@ -12,7 +12,7 @@ from django.core.checks import WARNING, CheckMessage, Error, Tags, Warning, regi
 
 from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.backend.aliases import keyspace_cache, valid_configs
-from django_keyspace.exceptions import KeyspaceError
+from django_keyspace.exceptions import ConfigurationError, KeyspaceError
 from django_keyspace.kv.access.shared_databases import missing_model_prefix
 from django_keyspace.kv.django_internals import check_own_fields
 from django_keyspace.kv.errors import ModelChanged
@@ -60,6 +60,21 @@ def check_unnamed_aliases(app_configs: Apps = None, **kwargs: object) -> list[Ch
         for model in _models(app_configs)
         if not any(vars(cls)["_meta"].names_alias for cls in model.__mro__ if "_meta" in vars(cls))
     ]
+
+
+@register(Tags.models)
+def check_query_sets(app_configs: Apps = None, **kwargs: object) -> list[CheckMessage]:
+    """Report the QuerySets whose constructor uses the attribute ``query`` for something else."""
+    messages: list[CheckMessage] = []
+    for model in _models(app_configs):
+        for query_set_class in dict.fromkeys(manager._queryset_class for manager in model._meta.managers):
+            try:
+                query_set_class(model)
+            except ConfigurationError as error:
+                messages.append(Error(str(error), obj=model, id="keyspace.E108"))
+            except Exception as error:  # the site's get_queryset() may pass further arguments
+                reraise_interrupt(error)
+    return messages
 
 
 @register(Tags.models)

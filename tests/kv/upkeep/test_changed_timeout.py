@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.kv.changed_classes import alone as alone
 from tests.kv.changed_classes import define, run
 
 pytestmark = pytest.mark.usefixtures("alias")
