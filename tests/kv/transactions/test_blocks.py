@@ -531,3 +531,12 @@ def test_a_block_does_not_commit_inside_a_broken_sql_transaction() -> None:
     with transaction.atomic(), kv.atomic():
         assert tickets.count() == 0
         transaction.set_rollback(True)
+
+
+def test_one_class_catches_each_refusal_inside_a_block() -> None:
+    with kv.atomic():
+        with pytest.raises(NotSupported):
+            caches["default"].set("key", 1)
+        with pytest.raises(NotSupported) as raised:
+            tickets.select_for_update(nowait=True)
+    assert isinstance(raised.value, kv.NotSupported)
