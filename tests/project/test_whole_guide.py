@@ -101,7 +101,7 @@ def develop(reader: Reader) -> None:
     reader.stop("keyspace_worker")
     reader.stop("runserver")
 
-    assert "Ran 2 tests" in reader.follow("Tests")
+    assert "Ran 3 tests" in reader.follow("Tests")
     assert evaluate(reader, "Order.objects.count(), Stock.objects.get().left", "python manage.py") == "3 0"
 
 
@@ -147,7 +147,7 @@ def operate(reader: Reader) -> None:
     assert "Your order" in bob.press_button("/cart/")
     await_receipts(reader, [receipt] * 3)
     assert evaluate(reader, "Stock.objects.get().left") == "97"
-    assert "Ran 2 tests" in reader.type("shop-manage test")
+    assert "Ran 3 tests" in reader.type("shop-manage test")
     restore(reader)  # the folder's backup, into the two remaining nodes
 
 

@@ -373,7 +373,7 @@ def atomic(using: Any = "default", *, retry: bool = False) -> Any:
     Raises:
         Conflict: something that the block has read was changed, or has expired. Nothing was written.
         ConditionFailed: a condition on a key does not hold. Nothing was written.
-        NotSupported: a write inside the block cannot be part of it, such as one on another alias.
+        exceptions.NotSupported: a write inside the block cannot be part of it, such as one on another alias.
         TransactionManagementError: the SQL transaction around the block is going to roll back. Nothing was written.
 
     Example:
