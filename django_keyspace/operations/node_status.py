@@ -58,6 +58,18 @@ class ClusterStatus(TypedDict, total=False):
     oldest_release: str
     """The oldest release that can read the log, as far as this node has it."""
 
+    # Only a member of the bundled Raft has these.
+    answers_early: bool
+    """Whether this node leads, and answers a cache's writes before they are on the disks."""
+    no_early_answers: str | None
+    """Why this node does not, although it leads."""
+    early_answers: int
+    """How many writes it has answered early since it started."""
+    cache_emptied: int
+    """How often the cluster has emptied its cache after a power cut."""
+    cache_emptied_ms: int | None
+    """The log time at which it last did."""
+
     # Only a node whose log is in etcd has these.
     log: str
     is_log_long: bool

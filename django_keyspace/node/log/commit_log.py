@@ -6,7 +6,7 @@ knowing whether one machine or a cluster is behind them. All methods and callbac
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from time import monotonic
 from typing import Any, Final, Protocol
 
@@ -79,6 +79,13 @@ class Reads(Protocol):
     def applied_index(self) -> int:
         """The last entry of the log that the local store holds."""
 
+    @property
+    def answered_index(self) -> int:
+        """The last entry that was applied, or answered early. Replies to writes carry it."""
+
+    def has_drafted(self, database: int, keys: Iterable[bytes]) -> bool:
+        """Return whether the local store may lack an answered write of one of these keys."""
+
     def members(self) -> Members:
         """Return the result of the operation ``members``, as far as this node knows it."""
 
@@ -102,7 +109,14 @@ class Reads(Protocol):
     def in_thread(self, read: Callable[[], Any], done: Callable[[Any], None]) -> None:
         """Run a long read on a background thread, so that heartbeats continue. ``done`` gets its result or exception."""
 
-    def read(self, level: str, ready: Ready, min_index: int = 0, max_staleness_ms: int | None = None) -> None:
+    def read(
+        self,
+        level: str,
+        ready: Ready,
+        min_index: int = 0,
+        max_staleness_ms: int | None = None,
+        call: Call | None = None,
+    ) -> None:
         """Call ``ready`` as soon as a read may be answered.
 
         Arguments:
@@ -110,6 +124,8 @@ class Reads(Protocol):
             ready: receives the view to read from, or an error. It may be called before this method returns.
             min_index: for a session read: the view holds everything up to this index of the log.
             max_staleness_ms: for session and dirty reads: the most staleness that the caller accepts.
+            call: the only read that will use the view, on the loop's thread if it finds its records by key. Without it,
+                a safe read waits until the store has applied all writes that were answered early.
         """
 
 

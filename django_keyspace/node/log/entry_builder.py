@@ -13,7 +13,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 from django_keyspace.exceptions import (
     InvalidArgument,
@@ -28,9 +28,11 @@ from django_keyspace.node.log.parts import NodeParts
 from django_keyspace.node.log.proposals import PACKING, Group, Proposals
 from django_keyspace.node.log.script_barrier import ScriptBarrier
 from django_keyspace.node.log.write_queue import Proposal, bytes_of, calls_of
+from django_keyspace.node.raft import Way
 from django_keyspace.node.state.entries import ENTRY_VERSION_BASE, pack_calls, version_needed
 from django_keyspace.operations import Call, expands, is_retry
 from django_keyspace.protocol.arriving import LONG_BYTES
+from django_keyspace.store.stores.draft import Draft
 from django_keyspace.store.writes.capacity import culls
 
 if TYPE_CHECKING:
@@ -41,6 +43,18 @@ logger = logging.getLogger("django_keyspace.node")
 THREAD: Final = "packer"
 
 
+class LightWriter(Protocol):
+    """What the builder needs of ``replication/light_entries.py``."""
+
+    draft: Draft
+
+    def offer(self, proposals: Sequence[Proposal], calls: Sequence[Call], version: int) -> Way:
+        """Log a group as a light entry, or say whether it should wait or become an ordinary one."""
+
+    def commit(self) -> None:
+        """Have the light entries committed and applied now."""
+
+
 class EntryBuilder:
     """Packs proposed writes into log entries.
 
@@ -49,6 +63,9 @@ class EntryBuilder:
         proposals: the queued and in-flight writes.
         barrier: grants exclusive writes to scripts.
         log_clock: the node's log clock.
+
+    Attributes:
+        light: gets the first try at each group. None if the log gives no early answers.
     """
 
     def __init__(
@@ -64,6 +81,7 @@ class EntryBuilder:
         self._log_clock = log_clock
         self._settings = parts.settings
         self._version = ENTRY_VERSION_BASE
+        self.light: LightWriter | None = None
 
     def pack_waiting(self) -> None:
         """Pack the queued writes into entries if a group commit is due, up to the limits on entries in flight.
@@ -86,12 +104,45 @@ class EntryBuilder:
         ):
             group = proposals.take(window_bytes)
             calls = calls_of(group)
-            if proposals.entries and any(map(expands, calls)):
-                # Some call stores more than it carries, such as a union of sets. How much depends on the entries in
-                # flight, so it waits until there are none.
+            way = self._offer(group, calls)
+            if way is Way.OFFER:
+                continue
+            if way is Way.WAIT or self._must_wait_for_store(calls):
                 proposals.put_back(Group(group))
                 return
             self._pack(group, calls, may_use_thread=True)
+
+    def offer_lone_write(self) -> bool:
+        """Fast path: if only one client is writing, log its write as a light entry now, and save a loop iteration.
+
+        Returns False if the write is still pending as before. No callback runs in either case.
+        """
+        proposals = self._proposals
+        if proposals.calls != 1 or proposals.came_together != 1 or not proposals.is_waiting or self._barrier.is_held:
+            return False
+        group = proposals.take()
+        if self._offer(group, group[0].calls) is Way.OFFER:
+            return True
+        proposals.put_back(Group(group))
+        return False
+
+    def _offer(self, proposals: Sequence[Proposal], calls: Sequence[Call]) -> Way:
+        if self.light is None:
+            return Way.COMMIT
+        # Every version has the light writes, so they never close the way back to the previous release.
+        return self.light.offer(proposals, calls, max(self._version, self._driver.logged_version()))
+
+    def _must_wait_for_store(self, calls: Sequence[Call]) -> bool:
+        """Return whether calls can be planned only once the store has applied the earlier entries.
+
+        That is so if one stores more than it carries, such as a union of sets, because its size depends on those entries.
+        A cull must at least count the writes that were answered early.
+        """
+        light = self.light
+        if light is not None and light.draft.entries and any(expands(call) or culls(call) for call in calls):
+            light.commit()
+            return True
+        return bool(self._proposals.entries) and any(map(expands, calls))
 
     def pack_alone(self, proposal: Proposal) -> None:
         """Pack one proposal into an entry of its own, bypassing the queue."""

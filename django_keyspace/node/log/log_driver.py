@@ -6,7 +6,7 @@
 4. ``applier.py`` applies it once it is committed, and the results go back to the proposers.
 
 A subclass provides the ordering. It reports when this node leads, appends entries, and hands committed ones to the
-applier, in order and exactly once. For writes, the logs differ in nothing else.
+applier, in order and exactly once. Only Raft also answers some writes before step 4: see ``replication/light_entries.py``.
 """
 
 from abc import ABC, abstractmethod
@@ -142,6 +142,11 @@ class LogDriver(ABC):
     def ramp_s_max(self) -> float | None:
         """How long large writes may take to regain their speed after a backlog; None for the throttle's default."""
         return None
+
+    @property
+    def may_answer_early(self) -> bool:
+        """Whether this node's settings let its cluster answer a cache's writes before they are on the disks."""
+        return False
 
     @abstractmethod
     def readers(self) -> Readers:
@@ -316,14 +321,16 @@ class LogDriver(ABC):
 
     # --- Answers ------------------------------------------------------------------------------------------------------
 
-    def _give_results(self, entry: Entry, results: list[Any]) -> None:
-        """Deliver the results of an applied entry, if this node proposed it."""
-        group = self._proposals.applied(entry.index, entry.term, results)  # this calls each proposal's callback
-        if group is not None:
-            count = len(calls_of(group.proposals))
-            self._answered += count
-            if self.on_group is not None:
-                self.on_group(count, (self._clock.monotonic_ms() - group.began_ms) / 1000)
+    def _give_results(self, index: int, term: int, results: list[Any]) -> int:
+        """Deliver the results of an entry, if writes on this node still wait for it. Returns the number of those."""
+        group = self._proposals.applied(index, term, results)  # this calls each proposal's callback
+        if group is None:
+            return 0
+        count = len(calls_of(group.proposals))
+        self._answered += count
+        if self.on_group is not None:
+            self.on_group(count, (self._clock.monotonic_ms() - group.began_ms) / 1000)
+        return count
 
     def _refuse_writes(self, refusal: KeyspaceError) -> None:
         """Fail all pending writes after losing leadership. The outcome of those in flight is unknown."""

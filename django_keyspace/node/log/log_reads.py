@@ -6,7 +6,7 @@ node's copy, within the limits that the caller sets.
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, Final, Protocol
 
 from django_keyspace.exceptions import KeyspaceError, TooStale
@@ -101,6 +101,15 @@ class LogReads(ABC):
         """The last entry that this node has applied."""
         return self._machine.applied_index
 
+    @property
+    def answered_index(self) -> int:
+        """See :attr:`Reads.answered_index`."""
+        return self._machine.applied_index
+
+    def has_drafted(self, database: int, keys: Iterable[bytes]) -> bool:
+        """See :meth:`Reads.has_drafted`."""
+        return False
+
     def check_caught_up(self) -> bool:
         """Return whether this node's copy is nearly current: the one test behind probes, checks and alerts.
 
@@ -125,7 +134,14 @@ class LogReads(ABC):
             return None
         return self._view(self._log_clock.now_ms(), age_ms)
 
-    def read(self, level: str, ready: Ready, min_index: int = 0, max_staleness_ms: int | None = None) -> None:
+    def read(
+        self,
+        level: str,
+        ready: Ready,
+        min_index: int = 0,
+        max_staleness_ms: int | None = None,
+        call: Call | None = None,
+    ) -> None:
         """Call ``ready`` with a view for the read, now or later, or with the error that refuses it.
 
         Arguments:
@@ -133,6 +149,7 @@ class LogReads(ABC):
             ready: receives the view or the error, once.
             min_index: an entry that the store must have applied, because the caller's session has seen it.
             max_staleness_ms: how far this node's copy may be out of date; None for no limit.
+            call: see :meth:`Reads.read`.
         """
         if (view := self.at_once(level, min_index, max_staleness_ms)) is not None:
             ready(view)

@@ -50,7 +50,7 @@ class StoreView:
     def answer(self, call: Call) -> tuple[Any, int, int, str]:
         """See :meth:`View.answer`. One transaction reads the result and its index, since the applier may commit meanwhile."""
         result, index, _, _ = self._machine.read(self.now_ms, *safe_read(call))
-        return result, index, self.age_ms, self.node
+        return result, max(index, self.index), self.age_ms, self.node
 
 
 class Batch(NamedTuple):

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from django_keyspace.exceptions import ChangeRefused
+from django_keyspace.exceptions import ChangeRefused, KeyspaceError
 from django_keyspace.node.log.log_driver import ChangeDone
 from django_keyspace.node.log.parts import RuntimeStatus
 from django_keyspace.node.raft import MOVE, PROMOTE, Change, Membership
@@ -130,7 +131,7 @@ def describe(runtime: RaftDriver, connected: Collection[str], entry_versions: Ma
                 "heard_ms_ago": 0 if is_self else peer.heard_ticks_ago * tick_ms if peer else None,
             }
         )
-    return {
+    description: ClusterStatus = {
         "role": _role(core.node, core.role, core.membership),
         "cluster": runtime.cluster,
         "member_id": core.node,
@@ -157,6 +158,19 @@ def describe(runtime: RaftDriver, connected: Collection[str], entry_versions: Ma
         "members": members,
         "no_leader": None if leader else why_no_leader(status, connected),
     }
+    _add_early_answers(description, runtime)
+    return description
+
+
+def _add_early_answers(description: ClusterStatus, runtime: RaftDriver) -> None:
+    obstacle = runtime.offers.obstacle() if runtime.holds_leadership else None
+    description["answers_early"] = runtime.holds_leadership and obstacle is None
+    description["no_early_answers"] = obstacle
+    description["early_answers"] = runtime.light_entries.answered_writes
+    with suppress(KeyspaceError):  # the store is being replaced
+        forgotten = runtime.parts.machine.store.forgotten
+        description["cache_emptied"] = forgotten.times
+        description["cache_emptied_ms"] = forgotten.last_ms or None
 
 
 def _role(node: str, role: str, membership: Membership) -> str:

@@ -23,6 +23,7 @@ ASK: Final = "get-ready"
 READINESS: Final = "readiness"
 OFFER: Final = "offer"
 HELD: Final = "held"
+FLUSH: Final = "flush"
 WHERE: Final = "where"
 END: Final = "end"
 EARLY_FRAMES: Final = frozendict(
@@ -31,6 +32,7 @@ EARLY_FRAMES: Final = frozendict(
         READINESS: (str, int, str),  # the reply: that term, and a word from holding.py
         OFFER: (str, int, int, bytes),  # from the leader: the term, index and data of a light entry
         HELD: (str, int, int),  # the reply: that term and index
+        FLUSH: (str,),  # from a member on which a session read waits
         WHERE: (str, int),  # from an unsure member: the random number of its start
         END: (str, int, int, int),  # the reply: the leader's term, that number, and its last index
     }

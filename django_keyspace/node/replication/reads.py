@@ -5,11 +5,14 @@ safe       the leader; a majority confirms, to it or to the client, that it stil
 session    any node that has applied what the session has seen
 dirty      any node, however stale its copy is
 =========  ===========================================================================================================
+
+The leader's store lacks the writes that were answered early. A safe read by key finds them in the draft. Any other safe
+read of their databases waits until they are applied. The other levels read only the store.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -17,11 +20,15 @@ from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.node import raft as consensus
 from django_keyspace.node.io.clock import LogClock, NodeClock
 from django_keyspace.node.io.interfaces import Scheduler
+from django_keyspace.node.log.commit_log import Ready, View
 from django_keyspace.node.log.log_reads import LogReads
-from django_keyspace.node.log.pending_reads import Batch, Readable, StoreView
+from django_keyspace.node.log.pending_reads import Batch, StoreView
 from django_keyspace.node.log.staleness import Freshness
+from django_keyspace.node.replication.draft_view import DraftView
 from django_keyspace.node.settings.runtime_settings import RuntimeSettings
+from django_keyspace.node.state.state_machine import Machine
 from django_keyspace.operations import Call
+from django_keyspace.operations.early_answers import may_read_any
 from django_keyspace.operations.provisional import (
     LOOKUPS,
     Claim,
@@ -31,6 +38,7 @@ from django_keyspace.operations.provisional import (
     missed_addresses,
 )
 from django_keyspace.store.reads.queries import READS, at, latest_expiry_ms
+from django_keyspace.store.stores.draft import Draft
 
 if TYPE_CHECKING:
     from django_keyspace.node.replication.driver import RaftDriver
@@ -53,7 +61,7 @@ class NodeReads(LogReads):
     def __init__(
         self,
         driver: RaftDriver,
-        machine: Readable,
+        machine: Machine,
         clock: NodeClock,
         log_clock: LogClock,
         scheduler: Scheduler,
@@ -62,6 +70,68 @@ class NodeReads(LogReads):
         super().__init__(driver, machine, log_clock, scheduler, settings)
         self._raft_driver = driver
         self._freshness = Freshness(clock)
+        self._light = driver.light_entries
+        self._flush_asked_for_index = 0
+
+    @property
+    def answered_index(self) -> int:
+        """See :attr:`Reads.answered_index`."""
+        draft = self._light.draft
+        return draft.answered_index if draft.is_ahead else self._machine.applied_index
+
+    def has_drafted(self, database: int, keys: Iterable[bytes]) -> bool:
+        """See :meth:`Reads.has_drafted`."""
+        return self._light.draft.has_answered(database, keys)
+
+    def read(
+        self,
+        level: str,
+        ready: Ready,
+        min_index: int = 0,
+        max_staleness_ms: int | None = None,
+        call: Call | None = None,
+    ) -> None:
+        """See :meth:`Reads.read`."""
+        draft = self._light.draft
+        if level != "safe":
+            if not draft.is_ahead or self.at_once(level, min_index, max_staleness_ms) is not None:
+                super().read(level, ready, min_index, max_staleness_ms)
+                return
+            # The leader's store is too old for this read, but any other member's is older still.
+            call = None
+        if call is not None and may_be_provisional(call):
+            # Also while the draft is empty, because a read lease must cover the writes that are answered meanwhile.
+            ready = partial(self._add_draft, draft, ready)
+        elif draft.is_ahead and call is not None and not may_read_any(draft.databases, call):
+            ready = partial(self._raise_index, draft.answered_index, ready)
+        elif draft.is_ahead:
+            self._light.commit()
+            ready = partial(self._await_entry, draft.answered_index, ready)
+        self._gather(ready)
+
+    def _wait_for(self, min_index: int, ready: Ready) -> None:
+        """Hold a session read. Its entry may be a light one, which would otherwise be committed only with the next tick."""
+        if min_index != self._flush_asked_for_index:
+            self._flush_asked_for_index = min_index
+            self._raft_driver.ask_for_flush()
+        super()._wait_for(min_index, ready)
+
+    def _add_draft(self, draft: Draft, ready: Ready, view: View | KeyspaceError) -> None:
+        ready(DraftView(view, self._raft_driver.parts.machine, draft) if isinstance(view, StoreView) else view)
+
+    def _raise_index(self, index: int, ready: Ready, view: View | KeyspaceError) -> None:
+        """Pass on a view for a read that has the same result at a later index, so that safe reads' indexes never fall."""
+        if isinstance(view, StoreView):
+            view = self._view(view.now_ms, view.age_ms)  # other reads share the first one
+            view.index = max(view.index, index)
+        ready(view)
+
+    def _await_entry(self, index: int, ready: Ready, view: View | KeyspaceError) -> None:
+        """Pass on a confirmed view once the store has applied an entry."""
+        if isinstance(view, StoreView) and view.index < index:
+            self._waiting.wait_for(index, Batch(view.now_ms, [ready]))
+        else:
+            ready(view)
 
     @property
     def gives_claims(self) -> bool:
@@ -71,10 +141,10 @@ class NodeReads(LogReads):
     def provisional(self, read: Call) -> tuple[tuple[Any, int, int, str], Claim] | None:
         """Answer a safe read without a round, for the client to confirm. Returns None if the read needs a round.
 
-        It answers only on a leader that has applied every committed entry, so the store cannot change during this call.
+        It answers only on a leader whose store and draft have every committed entry.
 
         Returns:
-            The answer as (result, applied index, age in ms, node's name), and the claim.
+            The answer as (result, index, age in ms, node's name), and the claim.
         """
         driver = self._raft_driver
         raft = driver.raft
@@ -83,13 +153,18 @@ class NodeReads(LogReads):
         if commit_index is None or not driver.is_running or not may_be_provisional(read):
             return None
         store = driver.parts.machine.store
-        applied_index = store.applied_index
-        # The commit index is at an entry of this term. A store that has applied it has all of the cluster's data.
-        if applied_index < commit_index:
+        draft = self._light.draft
+        index = draft.answered_index if draft.is_ahead else store.applied_index
+        # The commit index is at an entry of this term. A state that includes it has all of the cluster's data.
+        if index < commit_index:
             return None
         now_ms = max(self._log_clock.now_ms(), store.log_ms)
+        run = partial(self._read_provisionally, read, now_ms)
         try:
-            result = store.read_transaction(read[0], partial(self._read_provisionally, read, now_ms))
+            if draft.is_ahead:
+                result, index = store.read_transaction(read[0], partial(draft.read, run))
+            else:
+                result = store.read_transaction(read[0], run)
         except KeyspaceError:  # it may be due to outdated data, and the client cannot confirm an error
             return None
         # One of the records has only just expired, and the next leader might still show it.
@@ -97,7 +172,7 @@ class NodeReads(LogReads):
             return None
         claim = driver.cluster, raft.term, driver.node, raft.membership.voters
         age_ms = 0  # once the claim is confirmed, the answer is current
-        return (result, applied_index, age_ms, driver.name), claim
+        return (result, index, age_ms, driver.name), claim
 
     def _read_provisionally(self, read: Call, now_ms: int, txn: Any, store: Environment) -> Any:
         """Return the result of a read, or ``_NEEDS_ROUND`` if it hides a record that the next leader might still show.
@@ -131,7 +206,8 @@ class NodeReads(LogReads):
         if not expired_ms:
             return False
         confirmed = self._confirmed_view(now_ms, self._raft_driver.raft.confirmed_log_time_ms)
-        return expired_ms > confirmed.now_ms
+        # All voters hold the answered entries, with their log times.
+        return expired_ms > max(confirmed.now_ms, self._light.draft.answered_ms)
 
     def term_report(self) -> TermReport | None:
         """See :meth:`Reads.term_report`. An old copy of a folder may have any term, but no leader links to it (rule 63)."""
@@ -152,7 +228,10 @@ class NodeReads(LogReads):
         """See :attr:`LogReads.age_ms`."""
         raft = self._raft_driver.raft
         if raft.role is consensus.Role.LEADER and not raft.is_taking_over:
-            return raft.quorum_contact_ticks * self._settings.tick_ms
+            draft = self._light.draft
+            # The store lacks the answered entries of the draft. The clock is read in whole milliseconds.
+            behind_ms = self._log_clock.now_ms() - draft.entries[0].log_ms + 1 if draft.is_ahead else 0
+            return max(raft.quorum_contact_ticks * self._settings.tick_ms, behind_ms)
         return self._freshness.age_ms(self._machine.applied_index)
 
     def heard_leader(self, leader_commit: int, log_time_ms: int) -> None:

@@ -20,7 +20,9 @@ def may_need_rewrite(extra: Call, service: Service) -> bool:
     database, keys = arguments
     reads = service.log.reads
     # Only a leader that can answer a read at once is sure to have every acknowledged write.
-    if reads is not None and reads.provisional(("get_many", database, ())) is None:
+    if reads is not None and (
+        reads.provisional(("get_many", database, ())) is None or reads.has_drafted(database, keys)
+    ):
         return True
 
     def find(txn: Any, store: Environment) -> bool:

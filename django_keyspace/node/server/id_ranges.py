@@ -106,7 +106,8 @@ class IdRanges:
 
     def _serve(self, sequence: _Sequence, request: _Request) -> None:
         if sequence.ids:
-            self._reads.read("safe", partial(self._hand_out, sequence, request))
+            read = ("get", sequence.database, sequence.key)
+            self._reads.read("safe", partial(self._hand_out, sequence, request), call=read)
         elif request.reservations < _RESERVATIONS_MAX:
             self._wait_for_reservation(sequence, request)
         else:

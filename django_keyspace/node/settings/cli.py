@@ -98,7 +98,7 @@ _BASICS: Final = (
         DURABILITY_DEFAULT,
         "Which writes reach the disk before they are acknowledged. auto: those of non-evictable records. commit: all. "
         "interval: only those of durable aliases, and of clients with the durability commit; the others follow within a second. "
-        "none: no write. All of them survive a crash of the process.",
+        "none: no write. All of them survive a crash of the process. A cluster treats interval and none as auto.",
         choices=DURABILITIES,
     ),
     Flag(

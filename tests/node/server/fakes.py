@@ -44,7 +44,9 @@ class FakeLog:
         self.asked.append((level, min_index, max_staleness_ms))
         return None if self.reads_wait else self.store
 
-    def read(self, level: str, ready: Any, min_index: int = 0, max_staleness_ms: int | None = None) -> None:
+    def read(
+        self, level: str, ready: Any, min_index: int = 0, max_staleness_ms: int | None = None, call: Any = None
+    ) -> None:
         if self.reads_wait:
             self.barriers.append(ready)
         else:
