@@ -92,3 +92,29 @@ def test_an_invalidated_value_is_missing_for_collections(face: Face, kind: str |
         results = [reply.result for reply in replies]
     assert results == [1, 1, set()]
     assert face.zrank("scores", "ada", withscore=True) is None
+
+
+COLLECTIONS = {"hset": ("tea", 2), "rpush": ("tea",), "sadd": ("tea",), "zadd": ({"tea": 2},)}
+
+
+@pytest.mark.parametrize("method", COLLECTIONS)
+def test_a_durable_collection_does_not_pass_for_missing(make_face: MakeFace, method: str) -> None:
+    durable = make_face(evictable=False)
+    getattr(durable, method)("cart", *COLLECTIONS[method])
+    durable.set("name", "Ada")
+    for face in (durable, make_face()):
+        for name in ("get", "dirty_get", "get_with_revision", "pop"):
+            with pytest.raises(WrongType, match="'cart'"):
+                getattr(face, name)("cart")
+        for options in ({}, {"lock": True}, {"stale_timeout": 60}):
+            with pytest.raises(WrongType, match="has_key"):
+                face.get_or_set("cart", "new", **options)
+        assert face.get_many(["cart", "name"]) == dict(face.list_key_values("")) == {"name": "Ada"}
+        assert face.has_key("cart")
+
+
+def test_a_cached_collection_is_a_miss(make_face: MakeFace) -> None:
+    face = make_face()
+    face.hset("prices", "tea", 2)
+    assert face.get("prices", "missing") == "missing"
+    assert face.get_or_set("prices", {"tea": 2}) == {"tea": 2}

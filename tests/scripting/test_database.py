@@ -6,8 +6,9 @@ from typing import Any
 import pytest
 
 from django_keyspace.exceptions import ScriptFailed
+from django_keyspace.operations.collections import collection_call
 from django_keyspace.store import Store
-from django_keyspace.store.records.record import HEADER_BYTES, ValueType, unpack_header
+from django_keyspace.store.records.record import HEADER_BYTES, Flag, ValueType, unpack_header
 
 Run = Callable[..., Any]
 
@@ -166,3 +167,14 @@ def test_db_may_be_called_from_everywhere(run: Run) -> None:
     end
     """
     assert run(source) == [["b", "c", "a"], "312", 3, 1]
+
+
+@pytest.mark.parametrize("body", ["if db:get('cart') == nil then db:set('cart', 1) end", "db:cas('cart', nil, 1)"])
+def test_only_a_cached_collection_passes_for_missing(run: Run, store: Store, body: str) -> None:
+    store.write(*collection_call(0, "hset", [b"cart", b"tea", b"2"]))
+    with pytest.raises(ScriptFailed, match="holds a hash, not a single value"):
+        run(f"function f() {body} end")
+    assert run("function f() return db:get_bulk({'cart'}).cart == nil and db:kind('cart') end") == "hash"
+    store.write("delete", 0, b"cart")
+    store.write(*collection_call(0, "hset", [b"cart", b"tea", b"2"], int(Flag.EVICTABLE)))
+    assert run(f"function f() {body} return db:get('cart') end") == 1

@@ -10,6 +10,7 @@ from django_keyspace.backend.values.codec import dump_pickle
 from django_keyspace.operations import Call
 from django_keyspace.operations.long_keys import stored_key
 from django_keyspace.operations.range_scans import RangeScan
+from django_keyspace.store.records.record import COLLECTION_TYPES, TYPE_AT
 
 if TYPE_CHECKING:
     from django_keyspace.backend.django_redis.cache import DjangoRedisCache
@@ -101,7 +102,8 @@ class LocMemView:
         record = self._record(name)
         if record is None:
             return None
-        return dump_pickle(self._backend._value(name, record, None))
+        is_collection = record[TYPE_AT] in COLLECTION_TYPES  # it must not end a loop over all keys
+        return dump_pickle(None if is_collection else self._backend._value(name, record, None))
 
     def _record(self, name: str) -> bytes | None:
         record: bytes | None = self._execute(("get", self._backend._database, _stored(name)))

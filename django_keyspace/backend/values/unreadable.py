@@ -3,7 +3,7 @@
 from django_keyspace._utils.quoting import shown
 from django_keyspace.backend.arguments.session_keys import is_session_key
 from django_keyspace.backend.tagging.computations import is_page_key
-from django_keyspace.exceptions import UnreadableRecord
+from django_keyspace.exceptions import UnreadableRecord, WrongType
 from django_keyspace.store.records.record import COLLECTION_TYPES, FLAGS_AT, TYPE_AT, Flag
 from django_keyspace.store.records.tag_records import TAGGED
 
@@ -20,6 +20,20 @@ def refuse_if_durable(key: object, record: bytes) -> None:
     """
     if is_durable_value(record) and not is_session_key(key) and not is_page_key(key):
         raise cannot_load(key) from None
+
+
+def refuse_single_read(key: object, record: bytes) -> None:
+    """Like :func:`refuse_if_durable`, for a read of one key. That also raises ``WrongType`` for a durable collection.
+
+    Its caller would take the key for missing, and might replace it. Reads of many keys skip it, as ``MGET`` does in Redis.
+    """
+    refuse_if_durable(key, record)
+    kind = COLLECTION_TYPES.get(record[TYPE_AT])
+    if kind is not None and not record[FLAGS_AT] & Flag.EVICTABLE:
+        raise WrongType(
+            f"The key {shown(key, 80)} holds a {kind}, not a single value. Read it with the methods of that type, or test "
+            "for it with has_key()."
+        ) from None
 
 
 def cannot_load(key: object, what: str = "The value of", remedy: str = "discard it with delete()") -> UnreadableRecord:
