@@ -3,7 +3,8 @@
     python benchmarks/tasks.py [--tasks 1000] [--workers 1 8] [--sync-ms 2] [--only SUBJECT ...]
 
 Every subject has a write on the disk when it returns, and each sync takes --sync-ms longer than on the disk of TMPDIR.
-Tasks only note their start, and workers have their default flags. The table shows:
+Tasks only note their start, and workers have their default flags, apart from keyspace_worker's --concurrency.
+The table shows:
 
 - tasks a second that one process enqueues, and that some workers take from a full queue;
 - the median time from enqueue() to the start of a task on an idle worker;
@@ -97,7 +98,7 @@ class Site:
         (top / "benchmark_tasks.py").write_text(TASKS_MODULE)
         self._top = top
         self._stack = stack
-        self._worker_words = ["keyspace_worker"] if "BACKEND" in place else ["db_worker", "--no-startup-delay"]
+        self._is_keyspace = "BACKEND" in place
         self._sender = self._start("benchmarks.tasks", "--sender", stdin=subprocess.PIPE, stdout=subprocess.PIPE)
 
     def _start(self, module: str, *words: str, **pipes: Any) -> Any:
@@ -120,7 +121,10 @@ class Site:
         (self._top / "starts").write_text("")
         (self._top / "open").unlink(missing_ok=True)
         self.enqueue([GATE] * count)
-        workers = [self._start("django", *self._worker_words, "--verbosity=0") for _ in range(count)]
+        if self._is_keyspace:
+            workers = [self._start("django", "keyspace_worker", f"--concurrency={count}", "--verbosity=0")]
+        else:
+            workers = [self._start("django", "db_worker", "--no-startup-delay", "--verbosity=0") for _ in range(count)]
         self.await_starts(count)
         yield workers
         for worker in workers:
@@ -140,6 +144,17 @@ class Site:
             time.sleep(0.05)
         rows = [line.split() for line in text.splitlines()]
         return {int(number): float(moment) for number, moment in rows if int(number) != GATE}
+
+
+def family_used_ns(pid: int) -> int:
+    """Return the processor time of a process and its children so far."""
+    total_ns = used_ns(pid)
+    for stat in Path("/proc").glob("[0-9]*/stat"):
+        with contextlib.suppress(OSError):  # it has exited
+            _state, parent_id, *_ = stat.read_text().rpartition(")")[2].split()
+            if int(parent_id) == pid:
+                total_ns += used_ns(int(stat.parent.name))
+    return total_ns
 
 
 def measure(subject: str, options: argparse.Namespace) -> dict[str, float]:
@@ -162,9 +177,9 @@ def measure(subject: str, options: argparse.Namespace) -> dict[str, float]:
         with site.workers(1) as (worker,):
             site.open_gate()
             time.sleep(0.2)
-            used_before_ns = used_ns(worker.pid)
+            used_before_ns = family_used_ns(worker.pid)
             time.sleep(options.idle_seconds)
-            idle_share = (used_ns(worker.pid) - used_before_ns) / 1e9 / options.idle_seconds
+            idle_share = (family_used_ns(worker.pid) - used_before_ns) / 1e9 / options.idle_seconds
             # The pauses span one poll of the worker.
             sent_s = site.enqueue(
                 range(options.samples), pause_s=0.2 if subject in ("folder", "node", "nodes") else 1.1

@@ -430,6 +430,7 @@ PAGES: dict[str, Callable[[], Iterable[Part]]] = {
     "reference/collections": collections_page,
     "reference/tags": lambda: exports("tags"),
     "reference/models": models_page,
+    "reference/tasks": lambda: exports("task_backend", without=["KeyspaceBackend"]),
     "reference/testing": testing_page,
     "reference/commands": commands_page,
     "reference/errors": errors_page,

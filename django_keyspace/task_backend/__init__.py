@@ -4,8 +4,24 @@ The package is not called ``tasks``, because Celery imports that module from eve
 no model, since a site may use ``@retry`` with another backend.
 """
 
-from django_keyspace.task_backend.backend import KeyspaceBackend, run_tasks
-from django_keyspace.task_backend.errors import WorkerLost
+from django_keyspace.task_backend.backend import KeyspaceBackend, run_tasks, task_status
+from django_keyspace.task_backend.errors import TimeLimitExceeded, TransactionLost, WorkerLost
 from django_keyspace.task_backend.retries import retry
+from django_keyspace.task_backend.status import QueueStatus, RunningTask, ScheduleStatus, TaskStatus, WorkerStatus
+from django_keyspace.task_backend.time_limits import time_limit
 
-__all__ = ["KeyspaceBackend", "WorkerLost", "retry", "run_tasks"]
+__all__ = [
+    "KeyspaceBackend",
+    "QueueStatus",
+    "RunningTask",
+    "ScheduleStatus",
+    "TaskStatus",
+    "TimeLimitExceeded",
+    "TransactionLost",
+    "WorkerLost",
+    "WorkerStatus",
+    "retry",
+    "run_tasks",
+    "task_status",
+    "time_limit",
+]

@@ -11,11 +11,12 @@ from django.tasks import Task, TaskContext, TaskResult
 from django.tasks.base import TaskError
 from django.tasks.signals import task_finished, task_started
 
-from django_keyspace.task_backend.errors import summarized, with_error
+from django_keyspace.task_backend.errors import summarized, with_error, without_tracebacks
 from django_keyspace.task_backend.json_text import to_json
 from django_keyspace.task_backend.models import FAILED, READY, SUCCESSFUL, StoredTask, microseconds, now_us
 from django_keyspace.task_backend.results import result_of, task_of
 from django_keyspace.task_backend.retries import wait_before_retry_s
+from django_keyspace.task_backend.time_limits import TimeLimiter
 from django_keyspace.task_backend.transitions import Outcome, finished
 
 logger = logging.getLogger("django_keyspace.tasks")
@@ -45,8 +46,8 @@ class Attempt:
         self.task: Task[Any, Any] | None = None
         self._sender = sender
 
-    def run(self) -> Outcome:
-        """Call the task's function, and return the outcome to store."""
+    def run(self, limiter: TimeLimiter | None = None) -> Outcome:
+        """Call the task's function, and return the outcome to store. Without a limiter, it may take any time."""
         try:
             self.task = task_of(self.stored)
         except (Exception, SystemExit) as error:
@@ -55,7 +56,7 @@ class Attempt:
         task_started.send_robust(self._sender, task_result=result)
         process_id = os.getpid()
         try:
-            return_value = _call(result)
+            return_value = _call(result, limiter)
         except BaseException as error:
             # A child that the task has forked must exit, and not go on as a second worker.
             if os.getpid() != process_id or _is_interrupt(error):
@@ -67,15 +68,23 @@ class Attempt:
             error.add_note("The task has run, but its return value is not a JSON value.")
             return self._failed(error)
 
+    def ended_by(self, error: BaseException) -> Outcome:
+        """Return the outcome of an attempt that another process has run, as if the task had raised an error."""
+        self.task = _task_or_none(self.stored)
+        if self.task is None:
+            return self._failed(error)
+        return self._raised(error, result_of(self.stored, self.task))
+
     def smaller(self, outcome: Outcome, refusal: Exception) -> Outcome | None:
         """Return an outcome to store in place of one that the store has refused for its size. None if there is none."""
         if len(outcome.changes.get("return_value", "")) > _SMALL_RESULT_BYTES:
             refusal.add_note("The task has run, but its return value cannot be stored.")
             return self._failed(refusal)
         errors = outcome.changes.get("errors", self.stored.errors)
-        if summarized(errors) == errors:
-            return None
-        return outcome._replace(changes=outcome.changes | {"errors": summarized(errors)})
+        for fewer_errors in (summarized(errors), without_tracebacks(errors)):
+            if fewer_errors != errors:
+                return outcome._replace(changes=outcome.changes | {"errors": fewer_errors})
+        return None
 
     def _failed(self, error: BaseException) -> Outcome:
         errors = with_error(self.stored.errors, error)
@@ -108,14 +117,28 @@ class Attempt:
         return Outcome(changes | {"errors": with_error(stored.errors, error)}, error)
 
 
-def _call(result: TaskResult[Any, Any]) -> object:
+def _task_or_none(stored: StoredTask) -> Task[Any, Any] | None:
+    try:
+        return task_of(stored)
+    except Exception:  # this process has other code than the one that ran the task
+        return None
+
+
+def _call(result: TaskResult[Any, Any], limiter: TimeLimiter | None) -> object:
     context: list[object] = [TaskContext(task_result=result)] if result.task.takes_context else []
-    return result.task.call(*context, *result.args, **result.kwargs)
+    if limiter is None:
+        return result.task.call(*context, *result.args, **result.kwargs)
+    return limiter.call(result.task, [*context, *result.args], result.kwargs)
 
 
 def _is_interrupt(error: BaseException) -> bool:
     """Return whether an error may be Ctrl-C. A worker has its own handler, so there it comes from the task."""
     return isinstance(error, KeyboardInterrupt) and signal.getsignal(signal.SIGINT) is signal.default_int_handler
+
+
+def announce_stored(stored: StoredTask, error: BaseException | None, sender: type) -> None:
+    """Like :func:`announce`, for an attempt of another process."""
+    announce(stored, _task_or_none(stored), error, sender)
 
 
 def announce(

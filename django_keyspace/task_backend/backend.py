@@ -1,10 +1,11 @@
-"""``KeyspaceBackend`` and ``run_tasks()``.
+"""``KeyspaceBackend``, ``run_tasks()`` and ``task_status()``.
 
 They import the modules that use the models only when called: ``@task`` creates a backend while apps are still loading.
 """
 
 from __future__ import annotations
 
+import dataclasses
 from datetime import datetime
 from functools import cached_property, partial
 from typing import Any, Final
@@ -16,8 +17,10 @@ from django.tasks.exceptions import InvalidTask
 from django.tasks.signals import task_enqueued
 
 from django_keyspace._utils.quoting import shown
+from django_keyspace.task_backend import sql_watch  # noqa: F401 - it must see forks before the first enqueue()
 from django_keyspace.task_backend.errors import InvalidSettings
 from django_keyspace.task_backend.options import Options, read_options
+from django_keyspace.task_backend.status import TaskStatus
 
 _QUEUE_NAME_MAX: Final = 100
 """The index orders only by the beginning of a very long entry."""
@@ -53,7 +56,9 @@ class KeyspaceBackend(BaseTaskBackend):
         super().validate_task(task)
 
     def enqueue(self, task: Task[Any, Any], args: Any, kwargs: Any) -> TaskResult[Any, Any]:
-        """Store a task, and return its result. Inside ``kv.atomic()``, the task commits or vanishes with the block.
+        """Store a task, and return its result.
+
+        Inside ``kv.atomic()``, the task commits or vanishes with the block. Otherwise it follows an open SQL transaction.
 
         Raises:
             TypeError: an argument is not a JSON value.
@@ -107,7 +112,7 @@ def keyspace_backend(name: str) -> KeyspaceBackend:
 def run_tasks(backend: str = "default") -> list[TaskResult[Any, Any]]:
     """Run the due tasks of all queues in the caller's thread, and those that they enqueue. This is meant for tests.
 
-    A task that raises is retried or fails as under a worker. Schedules do not fire.
+    A task that raises is retried or fails as under a worker. Schedules do not fire, and time limits do not apply.
 
     Arguments:
         backend: an entry of ``TASKS``.
@@ -121,3 +126,25 @@ def run_tasks(backend: str = "default") -> list[TaskResult[Any, Any]]:
     from django_keyspace.task_backend.runner import Runner
 
     return list(Runner(options, type(task_backend)).run_due_tasks())
+
+
+def queue_status(backend: str) -> TaskStatus:
+    """Like :func:`task_status`, but without the schedules, which would import the site's tasks."""
+    options = keyspace_backend(backend)._options
+    from django_keyspace.task_backend.survey import read_queues
+
+    return read_queues(options)
+
+
+def task_status(backend: str = "default") -> TaskStatus:
+    """Return the queues, running tasks, workers and schedules of an entry of ``TASKS``.
+
+    The figures come from several reads, so a task that moves meanwhile may be counted twice or not at all.
+
+    Raises:
+        ImproperlyConfigured: there is no such entry, or its options are invalid.
+    """
+    options = keyspace_backend(backend)._options
+    from django_keyspace.task_backend.survey import read_next_runs, read_queues
+
+    return dataclasses.replace(read_queues(options), schedules=read_next_runs(options))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import datetime
@@ -21,6 +22,20 @@ from django_keyspace.task_backend.options import Options, checked_dict
 
 _KEYS: Final = ("task", "cron", "args", "kwargs")
 _NAME_MAX: Final = 100
+_SHORT_NAMES: Final = frozendict(
+    {
+        "@hourly": "0 * * * *",
+        "@daily": "0 0 * * *",
+        "@midnight": "0 0 * * *",
+        "@weekly": "0 0 * * 0",
+        "@monthly": "0 0 1 * *",
+        "@yearly": "0 0 1 1 *",
+        "@annually": "0 0 1 1 *",
+    }
+)
+_SPACED_COMMA: Final = re.compile(r"\s*,\s*")
+_RANGE_TO_SUNDAY: Final = re.compile(r"\b(mon|tue|wed|thu|fri|sat|[1-6])-(?:sun|0)\b", re.IGNORECASE)
+"""Sunday is both 0 and 7, and only the latter can end such a range."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,10 +53,24 @@ def next_moment_s(cron: str, after_s: float) -> float:
     """Return the timestamp of an expression's first moment after another, in ``TIME_ZONE``. Infinity if there is none."""
     from cronsim import CronSim
 
-    start = datetime.fromtimestamp(after_s, timezone.get_default_timezone())
-    timestamps = (moment.timestamp() for moment in CronSim(cron, start))
-    # In the hour that repeats when the clocks go back, cronsim may begin with a moment of its first pass.
+    fields = _fields_of(cron)
+    # From the minute before, since the present one may have later seconds.
+    start = datetime.fromtimestamp(after_s - 60, timezone.get_default_timezone())
+    seconds = sorted(CronSim(" ".join(fields), start).seconds)
+    # cronsim follows cron's rules for daylight saving only with five fields.
+    minutes = CronSim(" ".join(fields[-5:]), start)
+    timestamps = (minute.timestamp() + second for minute in minutes for second in seconds)
+    # In the hour that repeats when the clocks go back, cronsim may also begin with a moment of its first pass.
     return next((timestamp for timestamp in timestamps if timestamp > after_s), float("inf"))
+
+
+def _fields_of(cron: str) -> list[str]:
+    """Return the fields of an expression as people write it, in the form that cronsim takes."""
+    text = _SHORT_NAMES.get(cron.strip().lower(), cron)
+    fields = _SPACED_COMMA.sub(",", text).split()
+    if fields:
+        fields[-1] = _RANGE_TO_SUNDAY.sub(r"\1-7", fields[-1])
+    return fields
 
 
 def read_schedules(options: Options) -> list[Schedule]:
@@ -79,6 +108,8 @@ def _checked_cron(where: str, cron: object) -> str:
     form = "Write the minute, hour, day, month and weekday, such as '30 3 * * *'. The second may come before them."
     if not isinstance(cron, str):
         raise InvalidSettings(f"{where} is {shown(cron, 80)}. {form}")
+    if cron.strip().startswith("@") and cron.strip().lower() not in _SHORT_NAMES:
+        raise InvalidSettings(f"{where} is {cron!r}. The short names are: {', '.join(_SHORT_NAMES)}.")
     try:
         first_moment_s = next_moment_s(cron, timezone.now().timestamp())
     except CronSimError as error:

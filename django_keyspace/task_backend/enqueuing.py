@@ -15,6 +15,7 @@ from django_keyspace.exceptions import OUTAGES, NoSpace, ValueTooLarge
 from django_keyspace.kv.access.choice import access_to
 from django_keyspace.kv.access.storage import Storage, storage_of
 from django_keyspace.kv.errors import DuplicateValue
+from django_keyspace.task_backend.holds import store_following_sql
 from django_keyspace.task_backend.json_text import to_json
 from django_keyspace.task_backend.loading import import_task
 from django_keyspace.task_backend.models import StoredTask, now_us
@@ -57,7 +58,7 @@ def store_task(options: Options, task: Task[Any, Any], args: Any, kwargs: Any) -
             f"The arguments of {task.module_path} take {size_bytes:,} bytes, and the limit is {size_max:,}. The task was "
             "not enqueued. Store the data first and pass its key, or raise the alias's value_bytes_max."
         )
-    _insert(storage, stored, size_bytes)
+    store_following_sql(storage, options, stored, partial(_insert, storage, stored, size_bytes))
     return result_of(stored, task)
 
 

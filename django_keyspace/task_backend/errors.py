@@ -1,6 +1,6 @@
 """The backend's exceptions, and the form in which a task keeps the errors of its attempts."""
 
-from traceback import format_exception
+from traceback import clear_frames, format_exception
 from typing import Final
 
 from django.tasks.exceptions import InvalidTaskBackend
@@ -22,6 +22,18 @@ class WorkerLost(Exception):
     __module__ = "django_keyspace.task_backend"  # tasks store this path
 
 
+class TimeLimitExceeded(BaseException):
+    """The error of an attempt that has lasted too long. Like ``KeyboardInterrupt``, it passes ``except Exception``."""
+
+    __module__ = "django_keyspace.task_backend"
+
+
+class TransactionLost(Exception):
+    """The error of a task that has never run, because it is unknown whether its SQL transaction has committed."""
+
+    __module__ = "django_keyspace.task_backend"
+
+
 class InvalidSettings(ConfigurationError, InvalidTaskBackend):
     """An entry of ``TASKS`` cannot be used. (``ImproperlyConfigured``, as Django raises.)"""
 
@@ -40,6 +52,31 @@ def with_error(errors: list[StoredError], error: BaseException) -> list[StoredEr
 def summarized(errors: list[StoredError]) -> list[StoredError]:
     """Return errors with only a few lines of each traceback."""
     return [error | {"traceback": _shortened(error["traceback"], _SUMMARY_BYTES)} for error in errors]
+
+
+def without_tracebacks(errors: list[StoredError]) -> list[StoredError]:
+    """Return only the class of the last error, for a store that is nearly full."""
+    return [error | {"traceback": ""} for error in errors[-1:]]
+
+
+def release_frames(error: BaseException | None) -> None:
+    """Free the variables that an exception's tracebacks keep alive, such as a task's large objects and its locks.
+
+    They are part of reference cycles, and an idle worker may not collect garbage for hours.
+    """
+    seen_ids = set()
+    pending = [error]
+    while pending:
+        current = pending.pop()
+        if current is None or id(current) in seen_ids:
+            continue
+        seen_ids.add(id(current))
+        clear_frames(current.__traceback__)
+        pending += [current.__cause__, current.__context__]
+        if isinstance(current, BaseExceptionGroup):
+            pending += current.exceptions
+    if error is not None:
+        error.__traceback__ = None
 
 
 def _shortened(text: str, size_bytes: int) -> str:

@@ -10,8 +10,10 @@ from collections.abc import Collection, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from django_keyspace.kv.access.storage import Storage
-from django_keyspace.operations import ops
+from django_keyspace.kv.committed import PAGE_ROWS
+from django_keyspace.operations import AFTER, ops
 from django_keyspace.operations.ordered_encoding import end_of_prefix, ordered, read_ordered, read_ordered_all
+from django_keyspace.operations.range_scans import RangeCount
 from django_keyspace.task_backend.models import INDEX_FIELDS, READY, now_us
 
 _PAGE_ROWS_MIN: Final = 8
@@ -41,7 +43,11 @@ class Lane(NamedTuple):
         return entry[key_position:]
 
     def due_entries(self, moment_us: int) -> list[bytes]:
-        return self.entries[: bisect_left(self.entries, self.prefix + ordered(moment_us + 1))]
+        return self.entries[: bisect_left(self.entries, self.after(moment_us))]
+
+    def after(self, moment_us: int) -> bytes:
+        """Return a key between the entries that are due by a moment and the later ones."""
+        return self.prefix + ordered(moment_us + 1)
 
 
 class TaskIndex:
@@ -75,6 +81,43 @@ class TaskIndex:
             # A queue's prefix may be all that was asked for.
             has_more = has_more and start.startswith(prefix)
 
+    def queue_name_of(self, lane: Lane) -> str:
+        values, _ = read_ordered_all(lane.prefix, INDEX_FIELDS.index("rank"), len(self._prefix))
+        return str(values[INDEX_FIELDS.index("queue_name")])
+
+    def count_due(self, lane: Lane, moment_us: int) -> int:
+        """Return how many entries of a lane have a ``due_us`` up to a moment. Counting takes longer with their number."""
+        return self._count(RangeCount(self._storage.database, lane.prefix, lane.after(moment_us), forward=False))
+
+    def count_later(self, lane: Lane, moment_us: int) -> int:
+        """Return how many entries of a lane have a ``due_us`` after a moment."""
+        return self._count(RangeCount(self._storage.database, lane.prefix, lane.after(moment_us)))
+
+    def _count(self, count: RangeCount) -> int:
+        for call in count:
+            count.take(self._storage._send_operation(*call))
+        return count.number
+
+    def last_due_us(self, lane: Lane) -> int:
+        """Return the latest ``due_us`` of a lane, or 0 if it has become empty."""
+        entries, _ = self._storage._run(ops.list_page(self._storage.database, lane.prefix, b"", False, False, 1, False))
+        return lane.due_us_of(entries[0]) if entries else 0
+
+    def entries_after(self, lane: Lane, entry: bytes, rows: int) -> list[bytes]:
+        """Return the entries of a lane that follow one, or its first entries if that is empty."""
+        page = ops.list_page(self._storage.database, lane.prefix, entry, AFTER if entry else False, True, rows, False)
+        entries: list[bytes] = self._storage._run(page)[0]
+        return entries
+
+    def records(self, values: Sequence[str]) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the key and the record of each task whose first fields have some values. It may have changed since."""
+        for lane in self.lanes(values, 1):
+            last_entry = b""
+            while entries := self.entries_after(lane, last_entry, PAGE_ROWS):
+                keys = list(map(lane.key_of, entries))
+                yield from read_existing(self._storage, keys)
+                last_entry = entries[-1]
+
     def _lane_at(self, entries: list[bytes], position: int, rows: int) -> tuple[bytes, Lane]:
         """Return the lane that begins at a position of a page, after the prefix of its queue."""
         entry = entries[position]
@@ -83,6 +126,12 @@ class TaskIndex:
         lane_prefix = entry[:lane_end]
         end = min(bisect_left(entries, _end_of(lane_prefix)), position + rows)
         return entry[:queue_end], Lane(lane_prefix, rank, entries[position:end])
+
+
+def read_existing(storage: Storage, keys: Sequence[bytes]) -> list[tuple[bytes, bytes]]:
+    """Return the keys and the committed records of those tasks that still exist."""
+    records = storage._run(storage.committed.read_many(keys))
+    return [(key, record) for key, record in zip(keys, records, strict=True) if record is not None]
 
 
 def _end_of(prefix: bytes) -> bytes:

@@ -1,4 +1,4 @@
-"""The stored form of tasks and schedules. Only sites that use the backend import this module.
+"""The stored form of tasks, schedules and workers. Only sites that use the backend import this module.
 
 Workers of two releases share these objects. A new index would need ``keyspace_reindex``, so the one index stays as it is.
 Moments that workers compare are microseconds since the epoch, which mean the same under every ``TIME_ZONE``.
@@ -42,6 +42,7 @@ class StoredTask(Model):
         rank: the negated priority.
         due_us: when a ready task may start, when a running one's lease ends, and when a finished one ended.
         claim: the random token of the latest attempt. It is empty if that attempt was taken from its worker.
+            A held task has the kind of its hold here.
         is_overdue: the attempt's lease has ended once without a renewal.
         failures, losses: how many attempts have raised, and how many have lost their workers.
         unknown_since_us: since when workers have been unable to import the task.
@@ -85,6 +86,16 @@ class StoredTask(Model):
         return f"{self.path} ({self.id})"
 
     @property
+    def is_held(self) -> bool:
+        """Whether the task waits for its SQL transaction. It is stored as running, so that no worker claims it."""
+        return bool(self.status == RUNNING and self.started_at is None)
+
+    @property
+    def is_hold_lost(self) -> bool:
+        """Whether the task has failed because its hold has run out."""
+        return bool(self.status == FAILED and self.started_at is None)
+
+    @property
     def first_due_us(self) -> int:
         """The task's original place among those of its priority."""
         moments = filter(None, [self.enqueued_at, self.run_after])
@@ -92,7 +103,11 @@ class StoredTask(Model):
 
 
 class StoredSchedule(Model):
-    """When a schedule of the settings last fired, or else when a worker first saw its expression."""
+    """When a schedule of the settings last fired, or else when a worker first saw its expression.
+
+    Attributes:
+        cron: the expression with its time zone, which 0.20.0 leaves out. It is empty once the settings lack the schedule.
+    """
 
     backend: Any = models.TextField()
     name: Any = models.TextField()
@@ -107,3 +122,25 @@ class StoredSchedule(Model):
         key = ("backend", "name")
         default_permissions = ()
         verbose_name = "schedule"
+
+
+class StoredWorker(Model):
+    """A resident worker. The object expires unless that worker renews it.
+
+    Attributes:
+        queue_names: None for all queues.
+    """
+
+    id: Any = models.TextField(primary_key=True)
+    backend: Any = models.TextField()
+    queue_names: Any = models.JSONField(null=True)
+    concurrency: Any = models.IntegerField()
+    started_at: Any = models.DateTimeField()
+
+    class Meta:
+        """Workers have no page in the admin."""
+
+        app_label = "django_keyspace"
+        using = tasks_alias() or "default"
+        default_permissions = ()
+        verbose_name = "worker"

@@ -4,6 +4,9 @@ import difflib
 from collections.abc import Collection, Mapping
 from typing import Any, Final, NamedTuple
 
+from django.conf import settings
+from django.db import DEFAULT_DB_ALIAS
+
 from django_keyspace._utils.quoting import shown
 from django_keyspace._utils.units import duration_s, meant_duration
 from django_keyspace.backend.aliases import alias_config
@@ -16,10 +19,13 @@ _DEFAULTS: Final[dict[str, Any]] = {
     "lease": 30,
     "result_timeout": 86_400,
     "failure_timeout": 14 * 86_400,
+    "time_limit": None,
+    "stalled_after": 2 * 3600,
+    "follows_database": DEFAULT_DB_ALIAS,
     "schedules": {},
 }
-_DURATION_MIN_S: Final = 0.1
-_DURATION_MAX_S: Final = 10 * 365 * 86_400
+DURATION_MIN_S: Final = 0.1
+DURATION_MAX_S: Final = 10 * 365 * 86_400
 
 
 class Options(NamedTuple):
@@ -29,6 +35,7 @@ class Options(NamedTuple):
         backend: the entry's name in ``TASKS``.
         alias: the alias of ``CACHES`` that holds its tasks.
         queue_names: its ``QUEUES``. If that is empty, any name is allowed.
+        follows_database: the alias of ``DATABASES`` whose transactions hold tasks, or None.
         schedules: as the site has written them.
     """
 
@@ -38,6 +45,9 @@ class Options(NamedTuple):
     lease_s: float
     result_timeout_s: float | None
     failure_timeout_s: float | None
+    time_limit_s: float | None
+    stalled_after_s: float | None
+    follows_database: str | None
     schedules: Any
 
 
@@ -58,6 +68,9 @@ def read_options(backend: str, options: object, queues: object) -> Options:
         lease_s=_checked_duration_s(f"{where}['lease']", values["lease"]),
         result_timeout_s=timeout_s("result_timeout"),
         failure_timeout_s=timeout_s("failure_timeout"),
+        time_limit_s=timeout_s("time_limit"),
+        stalled_after_s=timeout_s("stalled_after"),
+        follows_database=_checked_database(f"{where}['follows_database']", values["follows_database"]),
         schedules=values["schedules"],
     )
 
@@ -76,12 +89,21 @@ def checked_dict(where: str, value: object, keys: Collection[str]) -> dict[str, 
 
 def _checked_duration_s(where: str, value: object) -> float:
     seconds = duration_s(value)
-    if seconds is None or not _DURATION_MIN_S <= seconds <= _DURATION_MAX_S:
+    if seconds is None or not DURATION_MIN_S <= seconds <= DURATION_MAX_S:
         raise InvalidSettings(
-            f"{where} must be a number of seconds or a timedelta, from {_DURATION_MIN_S} seconds to ten years, "
+            f"{where} must be a number of seconds or a timedelta, from {DURATION_MIN_S} seconds to ten years, "
             f"not {shown(value, 80)}{meant_duration(value)}."
         )
     return seconds
+
+
+def _checked_database(where: str, alias: object) -> str | None:
+    choices = list(settings.DATABASES or [DEFAULT_DB_ALIAS])
+    if alias is None or (isinstance(alias, str) and alias in choices):
+        return alias
+    raise InvalidSettings(
+        f"{where} is {shown(alias, 80)}. Name one alias of DATABASES ({', '.join(choices)}), or write None."
+    )
 
 
 def _checked_alias(where: str, alias: object) -> str:

@@ -16,17 +16,17 @@ from django_keyspace.kv.access.choice import access_to
 from django_keyspace.kv.access.storage import storage_of
 from django_keyspace.kv.reads.by_key import load
 from django_keyspace.task_backend.loading import import_task
-from django_keyspace.task_backend.models import StoredTask
+from django_keyspace.task_backend.models import READY, StoredTask
 from django_keyspace.task_backend.options import Options
 
-_ID: Final = re.compile(r"[0-9a-f-]{36}")
+RESULT_ID: Final = re.compile(r"[0-9a-f-]{36}")
 
 
 def read_result(options: Options, result_id: object) -> TaskResult[Any, Any]:
     """Return the result with an id, which may be a ``UUID``. Raises TaskResultDoesNotExist."""
     storage = storage_of(StoredTask, options.alias)
     stored = None
-    if _ID.fullmatch(str(result_id)):
+    if RESULT_ID.fullmatch(str(result_id)):
         stored = storage._run(load(access_to(storage), storage.meta.make_key(str(result_id))))
     if stored is None:
         raise TaskResultDoesNotExist(f"There is no task with the id {shown(result_id, 80)}, or its result has expired.")
@@ -52,7 +52,7 @@ def result_of(stored: StoredTask, task: Task[Any, Any]) -> TaskResult[Any, Any]:
     result: TaskResult[Any, Any] = TaskResult(
         task=task,
         id=stored.id,
-        status=TaskResultStatus(stored.status),
+        status=TaskResultStatus(READY if stored.is_held else stored.status),
         enqueued_at=stored.enqueued_at,
         started_at=stored.started_at,
         finished_at=stored.finished_at,
@@ -61,7 +61,7 @@ def result_of(stored: StoredTask, task: Task[Any, Any]) -> TaskResult[Any, Any]:
         kwargs=json.loads(stored.kwargs),
         backend=stored.backend,
         errors=[TaskError(**error) for error in stored.errors],
-        worker_ids=list(stored.worker_ids),
+        worker_ids=[] if stored.is_held else list(stored.worker_ids),
     )
     if stored.return_value is not None:
         object.__setattr__(result, "_return_value", json.loads(stored.return_value))

@@ -9,12 +9,13 @@ from collections.abc import Callable
 from datetime import timedelta
 from typing import Any, Final, NamedTuple, overload
 
-from django.tasks import Task, TaskResult
+from django.tasks import TaskResult
 
 from django_keyspace._utils.quoting import shown
 from django_keyspace._utils.units import checked_integer
 from django_keyspace.backend.arguments.timeouts import checked_seconds
 from django_keyspace.exceptions import InvalidArgument
+from django_keyspace.task_backend.loading import function_of
 
 logger = logging.getLogger("django_keyspace.tasks")
 
@@ -55,8 +56,8 @@ def retry(function: Any = None, /, *, max_attempts: int = 5, backoff: Backoff | 
         )
 
     def decorate(target: Any) -> Any:
-        task_function = target.func if isinstance(target, Task) else target
-        if not inspect.isfunction(task_function):
+        task_function = function_of(target)
+        if task_function is None:
             raise InvalidArgument(
                 f"@retry decorates a task or its function, not {shown(target, 80)}. Its arguments are keywords: "
                 "@retry(max_attempts=3)."

@@ -4,22 +4,29 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any, Final
 
+from django.conf import settings
 from django.tasks import TaskResult
-from django.utils.crypto import get_random_string
+from django.utils import timezone, translation
 
 from django_keyspace.exceptions import KeyspaceError, NoSpace, NotSupported, ValueTooLarge
 from django_keyspace.kv.access.choice import access_to
 from django_keyspace.kv.access.storage import storage_of
 from django_keyspace.kv.access.store_access import StoreAccess
 from django_keyspace.task_backend.attempts import Attempt, announce
+from django_keyspace.task_backend.errors import release_frames
+from django_keyspace.task_backend.history import Fill
+from django_keyspace.task_backend.holds import release_own_holds
 from django_keyspace.task_backend.index import Picker
 from django_keyspace.task_backend.models import StoredTask
 from django_keyspace.task_backend.options import Options
 from django_keyspace.task_backend.room import Room
 from django_keyspace.task_backend.running import outage_handler
-from django_keyspace.task_backend.transitions import Claim, ClaimLost, Ending, Outcome, Transition, write
+from django_keyspace.task_backend.time_limits import TimeLimiter
+from django_keyspace.task_backend.transitions import Claim, ClaimLost, Ending, Outcome, write
+from django_keyspace.task_backend.worker_ids import new_worker_id
 
 logger = logging.getLogger("django_keyspace.tasks")
 
@@ -38,6 +45,7 @@ class Runner:
         worker_id: what ``TaskResult.worker_ids`` shows.
         claims: those whose leases need renewal.
         attempt_count: how many tasks it has started.
+        limiter: None if time limits do not apply.
     """
 
     def __init__(self, options: Options, sender: type, queue_names: Sequence[str] | None = None) -> None:
@@ -47,9 +55,11 @@ class Runner:
         if type(access_to(self.storage)) is not StoreAccess:
             raise NotSupported("Tasks cannot run inside kv.atomic(). Run them after the block has committed.")
         self.room = Room(self.storage)
-        self.worker_id = get_random_string(32)
+        self.worker_id = new_worker_id()
         self.claims: tuple[Claim, ...] = ()
         self.attempt_count = 0
+        self.limiter: TimeLimiter | None = None
+        self._fill = Fill(self.room)
         self._picker = Picker(self.storage, options.backend, queue_names, options.queue_names)
 
     def wants_task(self) -> bool:
@@ -64,45 +74,62 @@ class Runner:
         """Call a task."""
         token = outage_handler.set(self.wait_out)
         try:
-            return attempt.run()
+            return attempt.run(self.limiter)
         finally:
             outage_handler.reset(token)
 
+    def note_claims(self, *claims: Claim) -> None:
+        """Note the claims that are stored, or are about to be."""
+        self.claims = claims
+
     def run_due_tasks(self) -> Iterator[TaskResult[Any, Any]]:
         """Run tasks until none is due or wanted, and yield the result of each attempt."""
+        release_own_holds(self.options)
         next_claim = None
         while (claim := self._claim_task(next_claim)) and claim.task:
-            attempt = Attempt(claim.task, self.sender)
-            ending = Ending(claim, self.run_attempt(attempt))
-            self.attempt_count += attempt.task is not None
-            next_claim = self._end_attempt(attempt, ending)
-            if ending.task is None:
-                logger.warning(
-                    "Task id=%s path=%s was deleted or taken from this worker, so the outcome of this attempt is dropped",
-                    attempt.stored.id,
-                    attempt.stored.path,
-                    exc_info=ending.outcome.error,
-                )
-            elif result := announce(ending.task, attempt.task, ending.outcome.error, self.sender):
+            with _restoring_locale():
+                result, next_claim = self._run_claimed(claim, Attempt(claim.task, self.sender))
+            if result is not None:
                 yield result
+
+    def _run_claimed(self, claim: Claim, attempt: Attempt) -> tuple[TaskResult[Any, Any] | None, Claim | None]:
+        """Run, store and announce an attempt. Returns its result, and what :meth:`_end_attempt` returns."""
+        ending = Ending(claim, self.run_attempt(attempt))
+        self.attempt_count += attempt.task is not None
+        if ending.outcome.error is not None:
+            ending.outcome = self._fill.fitted(ending.outcome, attempt.stored)
+        release_own_holds(self.options)
+        next_claim = self._end_attempt(attempt, ending)
+        error = ending.outcome.error
+        result = None
+        if ending.task is None:
+            logger.warning(
+                "Task id=%s path=%s was deleted or taken from this worker, so the outcome of this attempt is dropped",
+                attempt.stored.id,
+                attempt.stored.path,
+                exc_info=error,
+            )
+        else:
+            result = announce(ending.task, attempt.task, error, self.sender)
+        release_frames(error)
+        return result, next_claim
 
     def _claim_task(self, claim: Claim | None) -> Claim | None:
         """Return a stored claim, or None if no task is due or wanted. ``claim`` has been tried already, if it is given."""
         while claim is None or claim.task is None:
-            if not self.wants_task():
-                return None
             try:
-                claim = claim or self._pick()
+                claim = (claim or self._pick()) if self.wants_task() else None
                 if claim is None:
+                    self.note_claims()
                     return None
-                self.write_with_room([claim])
+                self.note_claims(claim)
+                self.room.write(self.options, [claim])
             except ClaimLost:
                 self._picker.note_loss()
                 claim = None
             except KeyspaceError as error:
                 self.wait_out(error)  # and then repeat the same claim, which may have been stored
         self._picker.note_win()
-        self.claims = (claim,)
         return claim
 
     def _pick(self, other_than: bytes = b"") -> Claim | None:
@@ -130,7 +157,7 @@ class Runner:
                 next_claim = self._pick(other_than=ending.key) if self.wants_task() else None
                 if next_claim is None:
                     break
-                self.claims += (next_claim,)
+                self.note_claims(ending.claim, next_claim)
                 write(self.storage, self.options, [next_claim, ending])
                 break
             except ClaimLost:
@@ -139,14 +166,17 @@ class Runner:
             except KeyspaceError:  # it recurs in the single writes, which deal with it
                 break
         self._end_alone(attempt, ending)
-        self.claims = () if next_claim is None else (next_claim,)
+        if next_claim is None:
+            self.note_claims()
+        else:
+            self.note_claims(next_claim)
         return next_claim
 
     def _end_alone(self, attempt: Attempt, ending: Ending) -> None:
         """Store an outcome, unless it is stored already or its claim is lost."""
         while ending.task is None:
             try:
-                self.write_with_room([ending])
+                self.room.write(self.options, [ending])
                 return
             except (NoSpace, ValueTooLarge) as refusal:
                 if smaller_outcome := attempt.smaller(ending.outcome, refusal):
@@ -156,11 +186,27 @@ class Runner:
             except KeyspaceError as error:
                 self.wait_out(error)
 
-    def write_with_room(self, transitions: Sequence[Transition]) -> None:
-        """Write transitions, and make room for them in a full store. Raises NoSpace if there is none to make."""
-        while True:
-            try:
-                return write(self.storage, self.options, transitions)
-            except NoSpace:
-                if not self.room.make():
-                    raise
+
+@contextmanager
+def _restoring_locale() -> Iterator[None]:
+    """Undo a task's change of the language and the time zone. What was not activated before is not activated now."""
+    language = translation.get_language()
+    zone = timezone.get_current_timezone()
+    try:
+        yield
+    finally:
+        if translation.get_language() != language:
+            _activate_language(language)
+        if timezone.get_current_timezone() is not zone:
+            timezone.deactivate()
+            if timezone.get_current_timezone() is not zone:
+                timezone.activate(zone)
+
+
+def _activate_language(language: str | None) -> None:
+    if language is None:
+        translation.deactivate_all()
+    elif language == settings.LANGUAGE_CODE:
+        translation.deactivate()
+    else:
+        translation.activate(language)

@@ -1,6 +1,9 @@
 """Fires a schedule once across all workers. The task commits with the time of the firing, so there is no leader."""
 
 import contextlib
+from collections.abc import Sequence
+
+from django.utils import timezone
 
 from django_keyspace import kv
 from django_keyspace.task_backend.cron import Schedule, next_moment_s
@@ -9,12 +12,23 @@ from django_keyspace.task_backend.options import Options
 
 
 class Scheduler:
-    """One worker's part in a schedule."""
+    """One worker's part in a schedule.
+
+    Attributes:
+        definition: what decides the schedule's moments, as it is stored.
+    """
 
     def __init__(self, options: Options, schedule: Schedule) -> None:
         self._options = options
         self._schedule = schedule
         self._next_s: float | None = None
+        self.name = schedule.name
+        self.definition = f"{schedule.cron} TZ={timezone.get_default_timezone_name()}"
+
+    @property
+    def has_looked(self) -> bool:
+        """Whether this worker has compared the stored schedule with its own."""
+        return self._next_s is not None
 
     def fire_if_due(self) -> float:
         """Enqueue the task if a moment has come since the last firing. Returns the seconds until the next moment."""
@@ -32,17 +46,34 @@ class Scheduler:
         key = {"backend": self._options.backend, "name": schedule.name}
         stored = StoredSchedule.objects.using(self._options.alias).filter(**key).first()
         moment_us = now_us()
-        # A new expression has missed nothing. Only a worker's first look counts, or the old and the new workers of
-        # a deploy would keep resetting each other's schedule.
-        is_first_look = self._next_s is None
-        has_changed = is_first_look and stored is not None and stored.cron != schedule.cron
+        # A schedule that has changed or returned has missed nothing. Only a worker's first look counts, or the old and
+        # the new workers of a deploy would keep resetting each other's schedule.
+        same_definitions = (self.definition, schedule.cron)  # 0.20.0 stores no time zone
+        has_changed = not self.has_looked and stored is not None and stored.cron not in same_definitions
         if stored is not None and not has_changed:
             due_s = next_moment_s(schedule.cron, stored.fired_us / 1_000_000)
             if due_s > moment_us / 1_000_000:
                 return due_s
             schedule.task.enqueue(*schedule.args, **schedule.kwargs)
         stored = stored or StoredSchedule(**key)
-        stored.cron = schedule.cron
+        stored.cron = self.definition
         stored.fired_us = moment_us
         stored.save(using=self._options.alias)
         return next_moment_s(schedule.cron, moment_us / 1_000_000)
+
+
+def store_definitions(options: Options, schedulers: Sequence[Scheduler]) -> None:
+    """Store which schedules this worker's settings have, so that a later worker notices one that has changed or returned.
+
+    During a deploy, old and new workers overwrite each other, and those that remain have the last word. The time of the
+    last firing stays, so the workers that have a schedule go on firing it.
+    """
+    schedulers_by_name = {scheduler.name: scheduler for scheduler in schedulers}
+    stored_schedules = StoredSchedule.objects.using(options.alias).filter(backend=options.backend)
+    for stored in stored_schedules.all():
+        scheduler = schedulers_by_name.get(stored.name)
+        if scheduler is not None and not scheduler.has_looked:
+            continue
+        definition = "" if scheduler is None else scheduler.definition
+        if stored.cron != definition:
+            stored_schedules.filter(name=stored.name).update(cron=definition)

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from django_keyspace.node.server.monitoring.metrics import MORE_GAUGES
-from django_keyspace.prometheus import StoreCollector
+from django_keyspace.prometheus import TASK_GAUGES, StoreCollector
 from django_keyspace.testing import RunningCluster, RunningNode, running_cluster, running_node
 from django_keyspace.testing.cluster import ask_node
 from tests.management.conftest import CLUSTER, alias_at, place_of, run
@@ -47,7 +47,7 @@ def test_only_known_metrics_are_queried(kind: str, least: int, three_nodes: Runn
     text = page(three_nodes.leader())
     known = {line.split()[2] for line in text.splitlines() if line.startswith("# TYPE ")}
     known |= {f"keyspace_{name}" for name in MORE_GAUGES}
-    known |= {"keyspace_store_up", "keyspace_archive_lag_seconds"} if kind == "alerts" else set()
+    known |= {"keyspace_store_up", *TASK_GAUGES, "keyspace_archive_lag_seconds"} if kind == "alerts" else set()
     found = expressions(kind)
     asked = {SUFFIX.sub("", name) for expression in found for name in NAME.findall(expression)}
     assert len(found) >= least and asked and asked <= known
@@ -75,6 +75,7 @@ def test_each_rule_has_its_metrics_where_the_manual_says(
         "Clusters": sampled(three_nodes.leader()),
         # Other tests start such nodes, and read these.
         "Nodes with TLS": {"keyspace_certificate_expiry_timestamp_seconds", "keyspace_certificates_ending"},
+        "The collector, with tasks": set(TASK_GAUGES),
         "Clusters with etcd": {"keyspace_cluster_etcd_writable"},
     }
     names = re.findall(r"alert: (\w+)", run("keyspace_monitoring", "alerts").out)

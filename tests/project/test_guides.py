@@ -185,10 +185,10 @@ TestCase.user = User(pk=1)
 
 def test_the_page_about_tasks(tmp_path: Path) -> None:
     code = [block.text for block in blocks(read("docs/howto/tasks.md")) if block.language == "python"]
-    settings, add, trial, with_object, with_row, retried, with_backoff, schedules, test = code
+    settings, add, trial, with_object, with_row, retried, with_backoff, limited, schedules, test = code
     site = Site(tmp_path, has_model=False, settings=f"{settings}\n{schedules}")
     site.write("shop/models.py", SHOP_OF_THE_TASKS)
-    site.write("shop/tasks.py", "\n".join([add, retried, with_backoff, FURTHER_TASKS]))
+    site.write("shop/tasks.py", "\n".join([add, retried, with_backoff, limited, FURTHER_TASKS]))
     site.write("shop/test_tasks.py", TASKS_TEST_HEAD + test)
     output = site.shell(TASKS_SHELL.format(root=str(ROOT), trial=trial, enqueuing=[with_object, with_row]))
     assert "Shipped order 1" in output and "Traceback" not in output

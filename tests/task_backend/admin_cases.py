@@ -1,13 +1,17 @@
 """The URLs and the tests of the site in ``admin_site.py``, for Django's own runner."""
 
+import os
+import socket
+
 from django.contrib import admin
 from django.contrib.auth.models import Permission, User
 from django.test import TestCase
 from django.urls import path
+from django.utils import timezone
 
 from django_keyspace.task_backend import run_tasks
 from tests.task_backend import shop
-from tests.task_backend.stepping import stored_tasks
+from tests.task_backend.stepping import claim_and_stall, stored_tasks
 
 urlpatterns = [path("admin/", admin.site.urls)]
 LIST = "/admin/django_keyspace/storedtask/"
@@ -45,6 +49,39 @@ class AdminTests(TestCase):
         assert [(result.id, result.status, result.attempts) for result in run_tasks()] == [
             (self.failed.id, "FAILED", 2)
         ]
+
+    def test_a_failed_tasks_page_offers_a_retry_to_those_who_may(self) -> None:
+        page_url, retry_url = (f"{LIST}{self.failed.id}/{page}/" for page in ("change", "retry"))
+        self.log_in("view")
+        assert retry_url not in self.client.get(page_url).text
+        assert self.client.post(retry_url).status_code == 403
+        User.objects.get().user_permissions.add(Permission.objects.get(codename="change_storedtask"))
+        assert retry_url in self.client.get(page_url).text
+        assert self.client.get(retry_url).status_code == 405
+        page = self.client.post(retry_url, follow=True).text
+        assert ("1 failed task will run again." in page, retry_url in page) == (True, False)
+
+    def listed(self, **query: str) -> list[str]:
+        return [task.id for task in self.client.get(LIST, query).context["cl"].result_list]
+
+    def test_search_and_filters(self) -> None:
+        self.log_in("view")
+        mail = shop.note.using(queue_name="mail").enqueue(word="Müller")
+        assert self.listed(q="APPLE") == self.listed(q=f" {self.successful.id} ") == [self.successful.id]
+        assert self.listed(q="müller") == self.listed(q="shop.note") == self.listed(queue="mail") == [mail.id]
+        assert self.listed(task="tests.task_backend.shop.misbehave") == [self.failed.id]
+        assert self.listed(task="gone") == self.listed(queue="mail", status__exact="FAILED") == []
+        page = self.client.get(LIST).text
+        assert ('"?queue=mail"' in page, '"?task=tests.task_backend.shop.echo"' in page) == (True, True)
+
+    def test_the_list_shows_queues_schedules_and_processes(self) -> None:
+        self.log_in("view")
+        running = shop.echo.enqueue()
+        claim_and_stall()
+        page = self.client.get(LIST).text
+        process = f"Process {os.getpid()} on {socket.gethostname()[:48]}"
+        assert (process in page, process in self.client.get(f"{LIST}{running.id}/change/").text) == (True, True)
+        assert ("Longest wait" in page, f"Jan. 1, {timezone.localtime().year + 1}, midnight" in page) == (True, True)
 
     def test_a_task_of_a_removed_entry_is_not_retried(self) -> None:
         self.log_in("change")

@@ -4,7 +4,7 @@ import os
 
 SECRET_KEY = "only for the tests of the admin"
 INSTALLED_APPS = [
-    *(f"django.contrib.{name}" for name in ("admin", "auth", "contenttypes", "sessions", "messages")),
+    *(f"django.contrib.{name}" for name in ("admin", "auth", "contenttypes", "sessions", "messages", "staticfiles")),
     "django_keyspace",
 ]
 MIDDLEWARE = [
@@ -31,4 +31,11 @@ CACHES = {
     "default": {"BACKEND": "django.core.cache.backends.locmem.LocMemCache"},
     "records": {"BACKEND": "django_keyspace.backend.DurableCache", "LOCATION": f"{os.environ['SHOP_FOLDER']}/records"},
 }
-TASKS = {"default": {"BACKEND": "tests.task_backend.subclass.ShopBackend", "OPTIONS": {"alias": "records"}}}
+_SCHEDULES = {"new year": {"task": "tests.task_backend.shop.echo", "cron": "@yearly"}}
+TASKS = {
+    "default": {
+        "BACKEND": "tests.task_backend.subclass.ShopBackend",
+        "QUEUES": [],
+        "OPTIONS": {"alias": "records", "schedules": _SCHEDULES},
+    }
+}

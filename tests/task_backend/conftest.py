@@ -16,7 +16,7 @@ from tests.support.waiting import await_condition
 
 BACKEND = "django_keyspace.task_backend.KeyspaceBackend"
 # The search for doctests would import these, but they need a site.
-collect_ignore = ["admin_cases.py", "admin_site.py", "shop.py", "stepping.py", "subclass.py"]
+collect_ignore = ["admin_cases.py", "admin_site.py", "browser_cases.py", "shop.py", "stepping.py", "subclass.py"]
 
 
 class Site:
@@ -47,12 +47,13 @@ class Site:
         entry = {"BACKEND": BACKEND, "QUEUES": queues, "OPTIONS": {"alias": "records", **options}}
         self._settings.TASKS = {"default": entry, "second": {"BACKEND": BACKEND, "OPTIONS": {"alias": "records"}}}
 
-    def start_worker(self, *flags: str) -> subprocess.Popen[bytes]:
-        """Start ``keyspace_worker`` with the present settings."""
+    def start_worker(self, *flags: str, more_settings: str = "") -> subprocess.Popen[bytes]:
+        """Start ``keyspace_worker`` with the present settings, and some lines of code after them."""
         module = f"worker_settings_{len(self.workers)}"
         values = {name: getattr(self._settings, name) for name in ("SECRET_KEY", "CACHES", "TASKS")}
         values["INSTALLED_APPS"] = ["django_keyspace"]
-        (self.folder / f"{module}.py").write_text("".join(f"{name} = {value!r}\n" for name, value in values.items()))
+        lines = [f"{name} = {value!r}\n" for name, value in values.items()]
+        (self.folder / f"{module}.py").write_text("".join(lines) + more_settings)
         environment = os.environ | {"DJANGO_SETTINGS_MODULE": module, "PYTHONPATH": f"{self.folder}{os.pathsep}{ROOT}"}
         with open(self.folder / "log", "ab") as log:
             command = [sys.executable, "-m", "django", "keyspace_worker", *flags]
@@ -87,11 +88,12 @@ def site(settings: Any, store_folder: Path, monkeypatch: pytest.MonkeyPatch) -> 
     # Other tests must not find the models, which a site without the backend lacks.
     monkeypatch.setattr(registry, "_models", {})
     site = Site(settings, store_folder)
-    from django_keyspace.task_backend import models, room
+    from django_keyspace.task_backend import models, room, upkeep
 
-    for model in (models.StoredTask, models.StoredSchedule, site.shop.Order):
+    for model in (models.StoredTask, models.StoredSchedule, models.StoredWorker, site.shop.Order):
         registry.register(model)
     room._log.forget()
+    upkeep._lost_holds_log.forget()
     yield site
     for worker in site.workers:
         worker.kill()

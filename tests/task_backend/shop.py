@@ -1,18 +1,24 @@
 """The tasks of the tests."""
 
+import asyncio
+import contextlib
+import ctypes
 import multiprocessing
 import os
 import signal
 import sys
+import threading
 import time
+import weakref
 from pathlib import Path
 from typing import Any
 
 from django.db import models
 from django.tasks import task
+from django.utils import timezone, translation
 
 from django_keyspace import kv
-from django_keyspace.task_backend import retry
+from django_keyspace.task_backend import retry, time_limit
 from tests.support.waiting import await_condition
 
 
@@ -135,6 +141,94 @@ def fork_and_exit() -> int:
     if not (child_id := os.fork()):
         sys.exit(7)
     return os.waitstatus_to_exitcode(os.waitpid(child_id, 0)[1])
+
+
+@task(takes_context=True)
+@retry(backoff=lambda exception, task_result: 0)
+def fail_once(context: Any, word: str, padding: str = "") -> None:
+    if context.attempt == 1:
+        raise ConnectionError(os.urandom(1000).hex())
+    plain_note(word)
+
+
+@task
+def fail_loudly(size: int) -> None:
+    raise ValueError(os.urandom(size // 2).hex())
+
+
+@task
+def hang_in_a_loop() -> None:
+    threading.Thread(target=time.sleep, args=[1000]).start()  # it must not keep the process from exiting
+    try:
+        while True:
+            with contextlib.suppress(Exception):
+                time.sleep(1000)
+    finally:
+        plain_note(os.getpid())
+
+
+@time_limit(0.1)
+@task
+def hang_briefly() -> None:
+    time.sleep(1000)
+
+
+@task
+@time_limit(0.1)
+async def hang_in_a_coroutine(raises_own_timeout: bool = False) -> None:
+    if raises_own_timeout:
+        raise TimeoutError
+    try:
+        await asyncio.sleep(1000)
+    finally:
+        plain_note("cancelled")
+
+
+@task
+@retry(max_attempts=2, backoff=lambda exception, task_result: 0)
+def hang_in_c() -> None:
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGALRM])
+    ctypes.PyDLL(None).sleep(1000)
+
+
+@task
+def hold_the_gil() -> None:
+    plain_note(os.getpid())
+    ctypes.PyDLL(None).sleep(1000)
+
+
+@task
+@time_limit(None)
+def pause(seconds: float) -> int:
+    time.sleep(seconds)
+    return os.getpid()
+
+
+@task
+def swap_locale(language: str, zone: str) -> list[str]:
+    found = [translation.get_language(), timezone.get_current_timezone_name()]
+    translation.activate(language)
+    timezone.activate(zone)
+    return found
+
+
+class Picture:
+    living: weakref.WeakSet[Picture] = weakref.WeakSet()
+
+
+def _convert() -> None:
+    picture = Picture()
+    Picture.living.add(picture)
+    raise ValueError
+
+
+@task
+def fail_with_a_picture() -> None:
+    try:
+        _convert()
+    except ValueError as error:
+        cause = error  # a cycle through this frame
+    raise KeyError from cause
 
 
 misnamed = task(plain_note)

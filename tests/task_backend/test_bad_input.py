@@ -16,7 +16,7 @@ from django.utils import timezone
 from django_keyspace.exceptions import (
     ValueTooLarge,
 )
-from django_keyspace.task_backend import run_tasks
+from django_keyspace.task_backend import run_tasks, task_status, time_limit
 from tests.task_backend.conftest import Site
 from tests.task_backend.stepping import stored_tasks
 
@@ -33,6 +33,10 @@ NOTE = "tests.task_backend.shop.note"
         ({"lease": "30"}, "write 30"),
         ({"lease": None}, "must be a number of seconds"),
         ({"lease": True}, "must be a number of seconds"),
+        ({"time_limit": "5m"}, "must be a number of seconds"),
+        ({"stalled_after": 0}, "must be a number of seconds"),
+        ({"follows_database": "nothing"}, "Name one alias of DATABASES (default"),
+        ({"follows_database": ["default"]}, "Name one alias of DATABASES"),
         ({"result_timeout": 0}, "must be a number of seconds"),
         ({"failure_timeout": float("inf")}, "must be a number of seconds"),
     ],
@@ -64,6 +68,8 @@ def test_queues_are_a_list_and_entries_share_their_alias(site: Site, settings: A
         ({"task": "no.such.task", "cron": "* * * * *"}, "No module named 'no'"),
         ({"task": "os.getpid", "cron": "* * * * *"}, "is not a task"),
         ({"task": NOTE}, "Write the minute"),
+        ({"task": NOTE, "cron": "@reboot"}, "The short names are: @hourly"),
+        ({"task": NOTE, "cron": " "}, "Wrong number of fields"),
         ({"task": NOTE, "cron": "61 * * * *"}, "Bad minute"),
         ({"task": NOTE, "cron": "0 0 30 2 *"}, "Bad day-of-month"),
         ({"task": NOTE, "cron": "* * * * *", "args": "a"}, "'args' must be a list"),
@@ -97,6 +103,10 @@ def test_a_schedule_names_its_extra(site: Site, monkeypatch: Any) -> None:
         (lambda shop: shop.note.using(run_after=timedelta(hours=1)), InvalidTask, "must be a datetime"),
         (lambda shop: shop.note.using(queue_name="x" * 101), InvalidTask, "at most 100"),
         (lambda shop: shop.note.using(queue_name="post"), InvalidTask, "not valid"),
+        (lambda shop: time_limit(shop.plain_note), ValueError, r"write @time_limit\(60\)"),
+        (lambda shop: time_limit(0), ValueError, "from 0.1 seconds"),
+        (lambda shop: time_limit(5)(shop.Order), ValueError, "decorates a task or its function"),
+        (lambda shop: task_status("third"), ImproperlyConfigured, "Choices are: default, second"),
         (lambda shop: run_tasks("third"), ImproperlyConfigured, "Choices are: default, second"),
     ],
 )
@@ -116,6 +126,8 @@ def test_bad_arguments(site: Site, call: Callable[[Any], object], error_class: t
         ("--queue-name=default,post", "there is no queue 'post'"),
         ("--queue-name=", "there is no queue ''"),
         ("--interval=nan", "--interval must be"),
+        ("--concurrency=-1", "--concurrency must be"),
+        ("--concurrency=2", "does not work in call_command"),
         ("--max-tasks=0", "--max-tasks must be"),
     ],
 )

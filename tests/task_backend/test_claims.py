@@ -8,10 +8,10 @@ import pytest
 from django.utils import timezone
 
 from django_keyspace import kv
-from django_keyspace.exceptions import NoConnection, UnknownOutcome
+from django_keyspace.exceptions import NoConnection, NoSpace, UnknownOutcome
 from django_keyspace.task_backend import WorkerLost, run_tasks
 from tests.task_backend.conftest import Site, status_of
-from tests.task_backend.stepping import claim_and_stall, new_runner, new_upkeep, new_worker, stored_tasks
+from tests.task_backend.stepping import claim_and_stall, intercept, new_runner, new_upkeep, new_worker, stored_tasks
 
 Clock = Callable[[float], None]
 
@@ -25,13 +25,6 @@ def lose_worker(clock: Clock) -> None:
     for _ in range(2):
         clock(31)
         rescue()
-
-
-def intercept(monkeypatch: Any, hook: Callable[..., Any]) -> None:
-    """Pass the operations on tasks through ``hook(send, *call)``."""
-    storage = new_runner().storage
-    send = storage._send_operation
-    monkeypatch.setattr(storage, "_send_operation", lambda *call: hook(send, *call))
 
 
 def test_a_rescue_takes_two_leases_and_keeps_the_place(site: Site, shop: Any, clock: Clock) -> None:
@@ -75,6 +68,20 @@ def test_a_worker_that_has_just_seen_an_outage_takes_no_task(shop: Any, clock: C
     assert status_of(result) == "RUNNING"
     upkeep._outage_s -= 31
     upkeep._rescue_and_fire()
+    assert status_of(result) == "READY"
+
+
+def test_a_full_store_is_no_outage_that_delays_a_rescue(shop: Any, clock: Clock) -> None:
+    def refuse() -> float:
+        raise NoSpace("The store is full.")
+
+    result = shop.note.enqueue("a")
+    claim_and_stall()
+    upkeep = new_upkeep()
+    for _ in range(2):
+        clock(31)
+        upkeep._try(refuse)
+        upkeep._rescue()
     assert status_of(result) == "READY"
 
 

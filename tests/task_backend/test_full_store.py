@@ -10,7 +10,7 @@ from django_keyspace.exceptions import NoSpace
 from django_keyspace.task_backend import run_tasks
 from django_keyspace.testing import running_node
 from tests.task_backend.conftest import Site, status_of
-from tests.task_backend.stepping import new_runner, stored_tasks
+from tests.task_backend.stepping import new_runner, new_upkeep, stored_tasks
 
 pytestmark = pytest.mark.slow
 
@@ -79,3 +79,73 @@ def test_a_result_that_cannot_fit_fails_its_task(site: Site, shop: Any) -> None:
     shop.note.enqueue("next")
     run_tasks()
     assert (status_of(result), result.errors[0].exception_class, site.notes()) == ("FAILED", NoSpace, ["next"])
+
+
+def fill_share() -> float:
+    from django_keyspace.task_backend.history import Fill
+
+    return Fill(new_runner().room).measure()
+
+
+def fill_with_records(share: float) -> None:
+    while fill_share() < share:
+        caches["records"].set(os.urandom(8).hex(), os.urandom(6000))
+
+
+def trim() -> None:
+    history = new_upkeep()._history
+    while not history.trim():
+        pass
+
+
+def test_history_gives_way_step_by_step(site: Site, shop: Any, clock: Any) -> None:
+    old = shop.echo.enqueue()
+    run_tasks()
+    clock(61)
+    recent, failed = shop.echo.enqueue(), shop.misbehave.enqueue("raise")
+    run_tasks()
+    waiting = shop.echo.enqueue()
+
+    def survivors_at(share: float) -> tuple[set[str], bool]:
+        fill_with_records(share)
+        trim()
+        failed.refresh()
+        return set(stored_tasks().values_list("id", flat=True)), bool(failed.errors[0].traceback)
+
+    assert survivors_at(0.8) == ({old.id, recent.id, failed.id, waiting.id}, True)
+    assert survivors_at(0.86) == ({recent.id, failed.id, waiting.id}, True)
+    clock(30)
+    assert survivors_at(0.91) == ({recent.id, failed.id, waiting.id}, False)
+    assert survivors_at(0.96) == ({failed.id, waiting.id}, False)
+    assert failed.errors[0].exception_class is KeyError
+    assert 13 * 86_400 < stored_tasks().get(pk=failed.id).ttl() <= 14 * 86_400 - 30
+
+
+def test_failures_leave_room_for_the_site(shop: Any) -> None:
+    for _ in range(12):
+        for _ in range(10):
+            shop.fail_loudly.enqueue(8000)
+        run_tasks()
+        trim()
+        caches["records"].set(os.urandom(8).hex(), os.urandom(6000))
+    assert stored_tasks().filter(status="FAILED").count() == 120
+
+
+def test_attempts_do_not_grow_a_task_in_a_nearly_full_store(shop: Any, clock: Any, caplog: Any) -> None:
+    result = shop.hopeless.enqueue()
+    fill_with_records(0.91)
+    sizes = []
+    for _ in range(5):
+        run_tasks()
+        clock(4000)
+        sizes.append(len(stored_tasks().get()._state.record))
+    assert sizes[-1] - sizes[0] < 20
+    assert (status_of(result), result.attempts, [error.traceback for error in result.errors]) == ("READY", 5, [""])
+    assert "in hopeless" in caplog.text
+
+
+def test_a_store_full_of_tasks_that_fail_once_drains(site: Site, shop: Any, caplog: Any) -> None:
+    caplog.set_level("ERROR", "django_keyspace.tasks")
+    count = fill(shop.fail_once, 500)
+    run_tasks()
+    assert len(site.notes()) == count

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import contextvars
+import gc
 import logging
 import signal
 import uuid
@@ -11,11 +12,10 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
-from django.db import transaction
 from django.tasks import default_task_backend
 from django.tasks.exceptions import TaskResultDoesNotExist, TaskResultMismatch
 from django.tasks.signals import task_finished, task_started
-from django.utils import timezone
+from django.utils import timezone, translation
 
 from django_keyspace import kv
 from django_keyspace.exceptions import NotSupported
@@ -204,14 +204,28 @@ def test_a_block_of_another_alias_refuses_a_task(shop: Any) -> None:
     assert not stored_tasks()
 
 
-@pytest.mark.django_db(transaction=True)
-def test_an_sql_rollback_leaves_the_task_with_a_warning(shop: Any, caplog: Any, monkeypatch: Any) -> None:
-    monkeypatch.setattr("django_keyspace.kv.access.rollbacks.sandboxes", [])
-    with pytest.raises(ZeroDivisionError), transaction.atomic():
-        shop.note.enqueue("a")
-        raise ZeroDivisionError
-    assert "transaction.on_commit()" in caplog.text
-    assert len(run_tasks()) == 1
+@pytest.mark.parametrize("is_activated", [False, True])
+def test_a_task_leaves_no_language_or_time_zone(shop: Any, settings: Any, is_activated: bool) -> None:
+    settings.TIME_ZONE = "UTC"
+    for _ in range(2):
+        shop.swap_locale.enqueue("de", "Asia/Tokyo")
+    with contextlib.ExitStack() as stack:
+        if is_activated:
+            stack.enter_context(translation.override("fr"))
+            stack.enter_context(timezone.override("Europe/Paris"))
+        expected = ["fr", "Europe/Paris"] if is_activated else [settings.LANGUAGE_CODE, "UTC"]
+        assert [result.return_value for result in run_tasks()] == [expected] * 2
+
+
+def test_a_failed_task_frees_its_objects_without_a_collection(shop: Any, caplog: Any) -> None:
+    shop.fail_with_a_picture.enqueue()
+    gc.disable()
+    try:
+        run_tasks()
+        assert not shop.Picture.living
+    finally:
+        gc.enable()
+    assert "in _convert" in caplog.text
 
 
 def test_tracking_everything_skips_tasks(shop: Any, monkeypatch: Any) -> None:

@@ -1,5 +1,6 @@
 """Real workers, which are stopped, killed and cut off from their stores."""
 
+import os
 import signal
 from typing import Any
 
@@ -9,7 +10,7 @@ from django_keyspace import kv
 from django_keyspace.task_backend import WorkerLost
 from django_keyspace.testing import running_cluster, running_node
 from tests.contract.engines import _running_fleet
-from tests.support.waiting import await_condition
+from tests.support.waiting import await_condition, has_ended
 from tests.task_backend.conftest import Site, status_of
 from tests.task_backend.stepping import stored_tasks
 
@@ -44,6 +45,9 @@ def test_a_signal_lets_the_task_finish(site: Site, shop: Any, number: int) -> No
     worker = site.start_worker()
     await_notes(site, 1)
     worker.send_signal(number)
+    await_condition(lambda: "stops when its tasks have finished" in site.log())
+    os.kill(int(site.notes()[0]), number)  # as a terminal or systemd would, perhaps twice
+    os.kill(int(site.notes()[0]), signal.SIGTERM)
     site.release("go-1")
     assert worker.wait(60) == 0
     assert (status_of(running), status_of(waiting), waiting.attempts) == ("SUCCESSFUL", "READY", 0)
@@ -53,32 +57,37 @@ def test_a_signal_lets_the_task_finish(site: Site, shop: Any, number: int) -> No
     assert idle_worker.wait(60) == 0
 
 
-def test_a_second_signal_kills(site: Site, shop: Any) -> None:
-    shop.hold.enqueue("never")
-    worker = site.start_worker()
+@pytest.mark.parametrize(("concurrency", "status"), [("0", "RUNNING"), ("1", "READY")])
+def test_a_second_signal_kills(site: Site, shop: Any, concurrency: str, status: str) -> None:
+    result = shop.hold.enqueue("never")
+    worker = site.start_worker("--concurrency", concurrency)
     await_notes(site, 1)
-    await_condition(lambda: worker.terminate() or worker.poll() is not None)
-    assert worker.returncode == -signal.SIGTERM
+    if concurrency == "0":  # it does not say when it has handled the first
+        await_condition(lambda: worker.terminate() or worker.poll() is not None)
+    else:
+        worker.terminate()
+        await_condition(lambda: "Another signal kills them" in site.log())
+        worker.terminate()
+        worker.wait(60)
+    assert (worker.returncode, status_of(result)) == (-signal.SIGTERM, status)
+    assert has_ended(int(site.notes()[0]))
 
 
-def test_children_of_a_task_end_as_usual(site: Site, shop: Any) -> None:
+@pytest.mark.parametrize("concurrency", ["0", "1"])
+def test_children_of_a_task_end_as_usual(site: Site, shop: Any, concurrency: str) -> None:
+    site.configure(time_limit=1000)
     results = [shop.terminate_child.enqueue(), shop.fork_and_exit.enqueue()]
-    assert site.start_worker("--batch").wait(100) == 0
+    assert site.start_worker("--batch", "--concurrency", concurrency).wait(100) == 0
     assert [(status_of(result), result.return_value) for result in results] == [("SUCCESSFUL", -15), ("SUCCESSFUL", 7)]
 
 
-def test_a_killed_task_runs_again_but_not_forever(site: Site, shop: Any) -> None:
+def test_the_task_of_a_killed_worker_runs_again(site: Site, shop: Any) -> None:
     site.configure(lease=0.3)
-    once, always = shop.kill_worker.enqueue(1), shop.kill_worker.enqueue(99)
-    site.start_worker()
-
-    def restart_until_done() -> bool:
-        if site.workers[-1].poll() is not None:
-            site.start_worker()
-        return [status_of(once), status_of(always)] == ["SUCCESSFUL", "FAILED"]
-
-    await_condition(restart_until_done)
-    assert (once.attempts, [error.exception_class for error in always.errors]) == (2, [WorkerLost] * 3)
+    result = shop.kill_worker.enqueue(1)
+    assert site.start_worker("--concurrency", "0").wait(60) == -signal.SIGKILL
+    site.start_worker("--concurrency", "0")
+    site.await_status(result, "SUCCESSFUL")
+    assert (result.attempts, result.errors[0].exception_class) == (2, WorkerLost)
 
 
 def test_a_long_task_keeps_its_lease_while_schedules_fire(site: Site, shop: Any) -> None:

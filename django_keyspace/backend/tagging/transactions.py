@@ -1,6 +1,6 @@
 """Defers invalidations until the database transaction that caused them commits.
 
-All access to Django's undocumented state of transactions is here, also that of ``kv/access/rollbacks.py``.
+All access to Django's undocumented state of transactions is here, also that of ``kv/access/rollbacks.py`` and of tasks.
 """
 
 import logging
@@ -17,6 +17,9 @@ from django_keyspace.exceptions import KeyspaceError
 logger = logging.getLogger("django_keyspace.backend")
 
 type Invalidate = Callable[[Collection[str]], object]
+
+_POSTGRESQL_IN_ERROR: Final = 3
+"""libpq's ``PQTRANS_INERROR``."""
 
 _deferred: Final[ContextVar[tuple[DeferredInvalidation, ...]]] = ContextVar("django_keyspace_deferred", default=())
 
@@ -163,6 +166,23 @@ def innermost_block(connection: Any) -> object:
     return connection.atomic_blocks[-1] if connection.atomic_blocks else None
 
 
+def outermost_block(connection: Any) -> object:
+    """Return the outermost open ``atomic`` block, or None."""
+    return connection.atomic_blocks[0] if connection.atomic_blocks else None
+
+
+def savepoints_of_test_case(connection: Any) -> Sequence[str]:
+    """Return the ids of the savepoints that a ``TestCase`` has opened. Its outermost block has none."""
+    block_count = sum(map(_is_of_test_case, connection.atomic_blocks))
+    return tuple(connection.savepoint_ids[: max(block_count - 1, 0)])
+
+
+def is_aborted(connection: Any) -> bool:
+    """Return whether a failed statement has made PostgreSQL give up the transaction. Django may not know."""
+    status = getattr(getattr(connection.connection, "info", None), "transaction_status", None)
+    return bool(connection.vendor == "postgresql" and status == _POSTGRESQL_IN_ERROR)
+
+
 def open_savepoints(connection: Any) -> frozenset[str]:
     """Return the ids of the savepoints of a connection's open atomic blocks."""
     return frozenset(filter(None, connection.savepoint_ids))
@@ -179,6 +199,15 @@ def first_commit_hook(connection: Any) -> object:
 def on_commit_first(connection: Any, hook: Callable[[], None], savepoints: frozenset[str]) -> None:
     """Like a robust ``on_commit`` inside some savepoints, but ahead of the site's hooks, which may fail and skip later ones."""
     connection.run_on_commit.insert(0, (set(savepoints), hook, True))
+
+
+def on_commit_after_invalidations(connection: Any, hook: Callable[[], None]) -> None:
+    """Add a robust hook to a transaction that has just committed: after its invalidations, and ahead of the site's hooks."""
+    position = 0
+    for count, (_, function, _) in enumerate(connection.run_on_commit, 1):
+        if isinstance(getattr(function, "__self__", None), DeferredInvalidation):
+            position = count
+    connection.run_on_commit.insert(position, (set(), hook, True))
 
 
 def commit_hooks(connection: Any) -> list[Any]:

@@ -6,6 +6,10 @@ Django has no rollback hook, but it drops the commit hooks of an atomic block th
 
 import logging
 import weakref
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Final
 
 from django.db import connections
 from django.db.transaction import TransactionManagementError
@@ -19,6 +23,8 @@ from django_keyspace.backend.tagging.transactions import (
 )
 
 logger = logging.getLogger("django_keyspace.kv")
+
+_is_warning_wanted: Final = ContextVar("django_keyspace_warns_on_rollback", default=True)
 
 
 class _Transaction:
@@ -68,6 +74,16 @@ def refuse_broken_transaction() -> None:
             )
 
 
+@contextmanager
+def without_rollback_warning() -> Iterator[None]:
+    """Exempt a block's writes from :func:`warn_on_rollback`, because the caller undoes them by itself."""
+    token = _is_warning_wanted.set(False)
+    try:
+        yield
+    finally:
+        _is_warning_wanted.reset(token)
+
+
 def warn_on_rollback(label: str) -> None:
     """Note a write to a model in the open transactions of this thread, so that a rollback logs a warning.
 
@@ -75,6 +91,8 @@ def warn_on_rollback(label: str) -> None:
     open savepoints, and warns if Django drops it.
     """
     if sandboxes:  # tests roll back all the time
+        return
+    if not _is_warning_wanted.get():
         return
     for connection in connections.all(initialized_only=True):
         if not connection.in_atomic_block:

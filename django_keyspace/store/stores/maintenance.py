@@ -47,6 +47,17 @@ _PAUSE_S_MIN: Final = 0.003
 """Longer than a waiting writer's sleep, so that the writer gets the lock between two steps."""
 SESSIONS_AT_A_TIME: Final = 500
 
+_is_locking_upkeep_paused = False
+
+
+def pause_locking_upkeep(is_paused: bool) -> None:
+    """Leave the routine upkeep that takes a folder's writer lock to other processes, or resume it. Syncs go on.
+
+    This is for a process whose main thread may hold the GIL for long. The upkeep's thread would then hold the lock as long.
+    """
+    global _is_locking_upkeep_paused
+    _is_locking_upkeep_paused = is_paused
+
 
 class BaseMaintenance(BackgroundThread):
     """The upkeep that every writable store needs: watches readers, touches the files, and records the fill.
@@ -140,6 +151,8 @@ class Maintenance(BaseMaintenance):
             self.tick()
         elif not self._store.reopen_if_replaced():
             self._store.take_checkpoint(only_abandoned=True)
+        if _is_locking_upkeep_paused:
+            return
         self._continue_recovery()
         if self._store.counters.commits and not self._is_behind:
             self._free_leftovers()
@@ -166,7 +179,7 @@ class Maintenance(BaseMaintenance):
             return False
         is_checkpoint_due = self.sleep(min(pause_s, TICK_S))
         # Only one process continues, or their steps together would leave other writers no pause.
-        if self.is_stopping or progress != read_progress():
+        if self.is_stopping or _is_locking_upkeep_paused or progress != read_progress():
             return False
         self._is_behind = is_checkpoint_due or monotonic() >= ends_s
         return not self._is_behind
@@ -200,12 +213,16 @@ class Maintenance(BaseMaintenance):
         store.count_if_watched()  # otherwise a process that only writes would never check the folder
         store.fit_to_disk()
         self._keep_durable()
+        if not _is_locking_upkeep_paused:
+            self._delete_expired()
+        super().tick()
+
+    def _delete_expired(self) -> None:
         self._sweep()
         self._free_lost_pages()
         if monotonic() >= self._next_sessions_check:
             self._next_sessions_check = monotonic() + _SESSIONS_CHECK_S
             self.expire_sessions()
-        super().tick()
 
     def _keep_durable(self) -> None:
         """Sync if that protects something, and mark the store clean once no process is writing to it.
@@ -255,6 +272,7 @@ class Maintenance(BaseMaintenance):
         self._is_clean &= not has_written
         # After a failed sync the store counts as unclean until this process shuts down cleanly.
         has_fallen_idle = not self._is_clean and not self._has_sync_failed and self._is_idle_long_enough()
+        has_fallen_idle &= not _is_locking_upkeep_paused
         # A busy store is synced only for its non-evictable records. A power cut empties a busy cache in any case.
         if has_fallen_idle or (has_written and store.folder.holds_kept_records()):
             store.sync()
