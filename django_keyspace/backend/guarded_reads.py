@@ -4,13 +4,10 @@ Values on an evictable alias are not guarded, since packages read their caches a
 values that take effect at once (``direct_writes.py``): the block would conflict with its own write.
 """
 
-import inspect
-from collections.abc import Callable
 from typing import Any, Final
 
 from django_keyspace.backend.direct_writes import (
     ObjectBlock,
-    allowing_direct_writes,
     is_written_at_once,
     open_block_on,
     write_guards,
@@ -61,47 +58,6 @@ def guarding_reads[R](cache: Any, steps: Steps[R], key: object = None) -> Steps[
         return (yield call)
 
     return map_calls(steps, guard)
-
-
-def fill_missed_key(cache: Any, block: ObjectBlock, key: object, default: Any, timeout: Any, version: Any) -> Any:
-    """Do ``get_or_set`` for a key that a block has missed, so that the block does not conflict with its own write.
-
-    The block then depends on the new value. If another process has stored one first, it still conflicts.
-    """
-    value = default() if callable(default) else default
-    with allowing_direct_writes():
-        is_stored = cache.add(key, value, timeout, version)
-    if is_stored:
-        block.forget_miss(cache._key(key, version))
-    return cache.get(key, value, version)
-
-
-async def afill_missed_key(
-    cache: Any, block: ObjectBlock, key: object, default: Any, timeout: Any, version: Any
-) -> Any:
-    """Async version of :func:`fill_missed_key`."""
-    value = default() if callable(default) else default
-    if inspect.isawaitable(value):
-        value = await value
-    with allowing_direct_writes():
-        is_stored = await cache.aadd(key, value, timeout, version)
-    if is_stored:
-        block.forget_miss(cache._key(key, version))
-    return await cache.aget(key, value, version)
-
-
-def forgetting_miss(block: ObjectBlock, stored_key: bytes, default: Any) -> Callable[[], Any]:
-    """Wrap a default of ``get_or_set``, so that the block does not conflict with the write of its value.
-
-    The block may have missed the key before a single flight, or during the call, as in a subclass's ``get``.
-    """
-
-    def compute() -> Any:
-        value = default() if callable(default) else default
-        block.forget_miss(stored_key)
-        return value
-
-    return compute
 
 
 def refuse_listing(cache: Any) -> None:
