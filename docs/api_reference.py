@@ -534,7 +534,9 @@ def docstring_of(item: Entry) -> str:
     if name in RETURNED:
         text = re.sub(r"^Arguments:\n(?: .*\n?)+", "", text, flags=re.MULTILINE)
     if kind_of(value) == "exception":
-        bases = ", ".join(f":exc:`{base.__name__}`" for base in value.__bases__)
+        # A base with the class's own name is the one in exceptions.py.
+        names = ("exceptions." * (base.__name__ == value.__name__) + base.__name__ for base in value.__bases__)
+        bases = ", ".join(f":exc:`{name}`" for name in names)
         text += f"\n\nBases: {bases}." + (f" Code: ``{value.code}``." if hasattr(value, "code") else "")
     return text
 
