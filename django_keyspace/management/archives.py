@@ -5,7 +5,7 @@ import os
 import signal
 import threading
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from typing import Any, Final
 
@@ -34,13 +34,16 @@ def follow(command: KeyspaceCommand, options: Options) -> None:
     if not 0 < keep_days < math.inf:
         raise CommandError("--keep-days must be a number above 0, such as 30 or 0.5.")
 
+    # The output may go to a file on the disk that is full.
     def inform(sentence: str) -> None:
         if options["verbosity"]:
-            command.stdout.write(plain(sentence))
-            command.stdout.flush()
+            with suppress(OSError):
+                command.stdout.write(plain(sentence))
+                command.stdout.flush()
 
     def warn(sentence: str) -> None:
-        command.stderr.write(plain(sentence), command.style.WARNING)
+        with suppress(OSError):
+            command.stderr.write(plain(sentence), command.style.WARNING)
 
     keep_ms = round(keep_days * _DAY_MS)
     open_target = partial(target_from, options)

@@ -44,6 +44,11 @@ def test_backup(tmp_path: Path) -> None:
     assert set(run("backup.py", tmp_path, "--keys=100")) == {"keyspace_backup", "Redis' SAVE"}
 
 
+@pytest.mark.skipif(not Path("/proc/self/status").exists(), reason="it reads its memory as Linux reports it")
+def test_follower(tmp_path: Path) -> None:
+    assert run("follower.py", tmp_path, "--records=200")["200"]["round with 100 writes"] > 0
+
+
 def test_checkpoints(tmp_path: Path) -> None:
     found = run("checkpoints.py", tmp_path, "--writes=20")
     assert all(us > 0 for row in found.values() for us, _ in row.values())

@@ -136,16 +136,14 @@ def test_the_records_follow_the_site_to_a_node(host: Host) -> None:
 
 
 @pytest.mark.node
-def test_the_nightly_backup_follows_the_site_to_a_node(host: Host) -> None:
-    (nightly,) = re.findall(r"^0 3 \* \* \* (.*)", BACKUPS, re.MULTILINE)
+def test_the_backup_follows_the_site_to_a_node(host: Host) -> None:
+    (backup,) = re.findall(r"^python manage.py (keyspace_backup .*\.keyspace)$", BACKUPS, re.MULTILINE)
     (restore,) = re.findall("^python manage.py (keyspace_restore .* --replace)", BACKUPS, re.MULTILINE)
     with running_node() as node:
         with (host.root / "env").open("a") as file:
             file.write(f"CACHE_LOCATION=keyspace://{node.address}\n")
         host.site(WRITE)
-        host.shell(nightly)
-        (backup,) = host.root.glob("*.keyspace")
-        backup.rename(host.root / "records.keyspace")
+        host.shell(f"shop-manage {backup}")
         host.site("for one in caches.all(): one.set('n', 9)")
         host.shell(f"shop-manage {restore} --yes")
         assert host.site(READ) == "[9, 2, 9]"

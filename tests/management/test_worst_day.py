@@ -113,7 +113,7 @@ def site(settings: Any, tmp_path: Path) -> Iterator[Site]:
 
 
 def test_the_manual_leads_through_every_kind_of_loss(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert "is intact" in site.follow(BACKUPS, "Back up")
+    assert "is intact" in site.follow(BACKUPS, "A single backup")
     saved_invoices = dict(site.invoices)
     saved_players = dict(site.players)
     SessionStore(site.logged_out).flush()

@@ -13,6 +13,7 @@ from itertools import islice
 from pathlib import Path
 
 from tests.support.doc_pages import blocks, read
+from tests.support.waiting import await_condition
 
 PAGE = read("docs/start/guide.md")
 SECTIONS = dict(section.split("\n", 1) for section in PAGE.split("\n## ")[1:])
@@ -47,6 +48,7 @@ class Reader:
         self.project.mkdir(parents=True)
         self.site_port, *self.node_ports = islice(unused_ports(), 4)
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
+        self.ship_command: list[str] = []
         self.unread = list(SECTIONS)
         self.environment = {name: os.environ[name] for name in ("PATH", "PYTHONPATH") if name in os.environ}
         # The page's commands find this Python under each of the names that they use.
@@ -73,6 +75,7 @@ class Reader:
         return "".join(self.type(line) for line in block.splitlines())
 
     def localize(self, text: str) -> str:
+        text = text.replace("backup.example.org:/", f"{self.root}/second-host/")
         text = re.sub(r"(?<![\w/])(?=/(etc|srv|var/lib|backup|usr/local)/)", str(self.root), text)
         text = re.sub(r"10\.0\.0\.(\d):7080", lambda host: f"127.0.0.1:{self.node_ports[int(host[1]) - 1]}", text)
         text = text.replace("127.0.0.1:8000", f"127.0.0.1:{self.site_port}")
@@ -92,8 +95,9 @@ class Reader:
                 {"start": self.start_unit, "stop": self.stop}[action](unit)
             return ""
         command = self.localize(line).removeprefix("sudo -u shop ").replace(" -o shop", "")
-        if "keyspace_restore" in command:
-            command += " --yes"
+        if "--archive" in command:
+            # A reader takes longer to type this than the backup takes to start.
+            await_condition(lambda: any(self.root.glob("backup/shop/records/*.base")), 120)
         done = subprocess.run(
             ["sh", "-c", command],
             cwd=self.project,
@@ -110,8 +114,17 @@ class Reader:
             self.start_nodes()
             return
         entries = assignments((self.root / f"etc/systemd/system/{unit}.service").read_text())
+        if unit == "shop-ship":
+            # systemd repeats this short command. Here, the test does so by calling ship().
+            assert entries["Restart"] == "always"
+            self.ship_command = shlex.split(entries["ExecStart"])
+            return
         assert entries["WorkingDirectory"] == str(self.project)
         self.start(unit, entries["ExecStart"], **assignments(Path(entries["EnvironmentFile"]).read_text()))
+
+    def ship(self) -> None:
+        (self.root / "second-host/backup/shop").mkdir(parents=True, exist_ok=True)
+        subprocess.run(self.ship_command, check=True)
 
     def start_nodes(self) -> None:
         """Start the unit that the guide links to once for each host, with that host's copy of the settings."""

@@ -1,6 +1,9 @@
 """The shop of docs/start/guide.md does what the page says, from its first page to three nodes."""
 
+import json
 import re
+import shlex
+import shutil
 import socket
 import sqlite3
 import sys
@@ -13,8 +16,10 @@ from pathlib import Path
 
 import pytest
 
+from django_keyspace.tools.archive.history import Archive
+from django_keyspace.tools.archive.times import format_time
 from tests.project.reader import PAGE, SECTIONS, Reader
-from tests.support.doc_pages import blocks
+from tests.support.doc_pages import blocks, read
 from tests.support.waiting import await_condition
 
 
@@ -105,16 +110,46 @@ def develop(reader: Reader) -> None:
     assert evaluate(reader, "Order.objects.count(), Stock.objects.get().left", "python manage.py") == "3 0"
 
 
-def run_nightly_backup(reader: Reader) -> str:
-    (command,) = re.findall(r"^0 3 \* \* \* shop (.*)", PAGE, re.MULTILINE)
-    return reader.type(command.replace(r"\%", "%"))
+def await_archive(reader: Reader) -> str:
+    """Wait for a point that has all writes so far, and return a time that selects it."""
+    folder = str(reader.root / "backup/shop/records")
+    code = "from django.core.cache import caches; print(caches['records'].status()['revision'])"
+    revision = int(reader.type(f'shop-manage shell -v0 -c "{code}"'))
+    await_condition(lambda: Archive(folder).latest().point.revision >= revision, 120)
+    return format_time(Archive(folder).latest().point.time_ms, None)
 
 
-def restore(reader: Reader) -> None:
-    """Return to the backup that was taken after the first order."""
-    *_, commands = blocks(SECTIONS["Back up"])
-    reader.carry_out(commands.text)
-    assert evaluate(reader, "Order.objects.count(), Stock.objects.get().left") == "1 99"
+def lose_the_host_and_restore(reader: Reader) -> None:
+    await_archive(reader)
+    reader.ship()
+    for job in re.findall(r"^0 \S+ \* \* \* shop (.*)", PAGE, re.MULTILINE):
+        assert reader.type(job.replace("/backup/", "backup.example.org:/backup/")) == ""
+    for unit in ("shop", "shop-worker", "shop-backup"):
+        reader.kill(unit)
+    # The SQL database has a backup of its own.
+    for folder in ("var/lib/shop/cache", "var/lib/shop/records", "backup/shop/records"):
+        shutil.rmtree(reader.root / folder)
+    said = reader.follow("Restore")
+    assert "is intact" in said and "1 orders" in said
+
+
+def undo_a_bad_update(reader: Reader, visitor: Visitor) -> None:
+    """Follow docs/operate/backups.md, with three orders: one too small to be hit, one hit, and a later one."""
+    evaluate(reader, "Order.objects.create(product_ids=[], total=25, receipt='by hand')")
+    before = await_archive(reader)
+    evaluate(reader, "Order.objects.filter(total__gte=10).update(total=0)")
+    evaluate(reader, "Order.objects.filter(total=0).update(receipt='edited since')")
+    assert "Your order" in visitor.buy()
+    await_archive(reader)
+    texts = [block.text for block in blocks(read("docs/operate/backups.md"))]
+    unpack, module, loop = (
+        next(text for text in texts if words in text) for words in ("--until", "import *", "for old")
+    )
+    reader.type(unpack.strip().replace("python manage.py", "shop-manage").replace("2027-01-09 14:05", before))
+    reader.carry_out("# mysite/rescue.py\n" + module.replace(": N}", ": 0}"))
+    reader.type(f"shop-manage shell --settings mysite.rescue -c {shlex.quote(loop)}")
+    assert evaluate(reader, "[order.total for order in Order.objects.order_by('pk')]") == "[4, 25, 4]"
+    assert evaluate(reader, "Order.objects.filter(receipt='edited since').delete()[0]") == "1"
 
 
 def operate(reader: Reader) -> None:
@@ -127,10 +162,14 @@ def operate(reader: Reader) -> None:
     await_receipts(reader, [receipt])
     assert {path.name for path in (reader.root / "var/lib/shop").iterdir()} == {"cache", "records", "db.sqlite3"}
 
-    reader.follow("Back up")
-    assert run_nightly_backup(reader) == ""
-    assert "Your order" in ada.buy()
-    restore(reader)
+    with pytest.raises(AssertionError, match="KeyError: 'SHOP_DATA'"):
+        reader.type("python manage.py migrate")
+    reader.type("SHOP_DEVELOPMENT=1 python manage.py check")
+
+    assert "OK: " in reader.follow("Back up")
+    lose_the_host_and_restore(reader)
+    undo_a_bad_update(reader, ada)
+    await_receipts(reader, [receipt] * 2)
 
     # A cart and a job wait in the folder while the data moves.
     reader.stop("shop-worker")
@@ -139,22 +178,30 @@ def operate(reader: Reader) -> None:
     assert evaluate(reader, "Order.objects.filter(receipt='').count()") == "1"
     reader.follow("Move to three nodes")
     (reader.root / "var/lib/shop/records").rename(reader.root / "former-records")
-    await_receipts(reader, [receipt] * 2)
-    assert "which was kept as" in run_nightly_backup(reader)
+    await_receipts(reader, [receipt] * 3)
 
     status = reader.type("shop-manage keyspace_status --alias records")
     reader.kill(re.findall(r"^\s*(n\d) .* leader ", status, re.MULTILINE)[0])
     assert "Your order" in bob.press_button("/cart/")
-    await_receipts(reader, [receipt] * 3)
-    assert evaluate(reader, "Stock.objects.get().left") == "97"
+    await_receipts(reader, [receipt] * 4)
+    assert evaluate(reader, "Stock.objects.get().left") == "96"
     assert "Ran 3 tests" in reader.type("shop-manage test")
-    restore(reader)  # the folder's backup, into the two remaining nodes
+
+    # The archive has followed the move and the failover, and still has the folder's history.
+    await_archive(reader)
+    reader.ship()
+    shipped = "backup.example.org:/backup/shop/records"
+    first_time = json.loads(reader.type(f"shop-manage keyspace_restore {shipped} --check --json"))["periods"][0][0]
+    for until, content in (("", "4 96"), (f"--until '{first_time}'", "1 99")):
+        reader.type(f"shop-manage keyspace_restore {shipped} {until} --alias records --replace --yes")
+        assert evaluate(reader, "Order.objects.count(), Stock.objects.get().left") == content
 
 
 @pytest.mark.slow
 @pytest.mark.node
 @pytest.mark.timeout(600)
 @pytest.mark.skipif(sys.platform == "win32", reason="the guide deploys to Linux")
+@pytest.mark.skipif(not shutil.which("rsync"), reason="rsync is not installed")
 def test_the_guide_from_start_to_end(reader: Reader) -> None:
     develop(reader)
     operate(reader)

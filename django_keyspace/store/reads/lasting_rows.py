@@ -29,11 +29,14 @@ END: Final = b"\xff\xff"
 """Sorts after every row key."""
 SLICE_BYTES = 2**20
 """How much of the file one slice of a whole pass reads. It is not Final, because tests lower it."""
+_RANGE_BYTES: Final = 2**16
 _EVICTABLE: Final = int(Flag.EVICTABLE)
 _PAGED: Final = int(Flag.PAGED)
 
-type Range = tuple[bytes, bytes, list[tuple[bytes, bytes | None]]]
-"""The first row key, the one after the last, and the rows. A large value that has not changed is given as None."""
+type Row = tuple[bytes, bytes | None]
+"""A row key and its value. A large value that has not changed is given as None."""
+type Range = tuple[bytes, bytes, list[Row]]
+"""The first row key, the one after the last, and the rows."""
 
 
 class _Table(NamedTuple):
@@ -96,6 +99,21 @@ def _tables(environment: Environment) -> list[_Table]:
     return [_Table(prefix, end, name, handle) for (prefix, name, handle), end in zip(tables, ends, strict=True)]
 
 
+def _split(low: bytes, high: bytes, rows: Iterator[Row]) -> Iterator[Range]:
+    """Yield a leaf's range in parts, since one leaf can lead to more large values than fit into memory."""
+    part: list[Row] = []
+    part_bytes = 0
+    for key, value in rows:
+        part.append((key, value))
+        part_bytes += len(value or b"")
+        if part_bytes >= _RANGE_BYTES:
+            yield low, key + b"\0", part
+            low = key + b"\0"
+            part = []
+            part_bytes = 0
+    yield low, high, part
+
+
 class _RangeReader:
     """Turns the changed leaves of one transaction into ranges.
 
@@ -126,7 +144,10 @@ class _RangeReader:
             for page, nodes in self._file.leaves(self._txn.get(table.name + b"\0"), first_key):
                 self.read_bytes += len(page)
                 low, high = self._bounds(table, cursor, nodes[0][0], nodes[-1][0])
-                yield low, high, self._rows(table, page, nodes)
+                if nodes[0][0] < first_key:
+                    low = table.prefix + first_key
+                    nodes = [node for node in nodes if node[0] >= first_key]
+                yield from _split(low, high, self._rows(table, page, nodes))
 
     def _may_have_lasting_rows(self, table: _Table) -> bool:
         if table.prefix < PAGES_TABLE:
@@ -147,21 +168,19 @@ class _RangeReader:
         high = table.prefix + cursor.key() if cursor.next() else table.end
         return low, high
 
-    def _rows(self, table: _Table, page: bytes, nodes: list[Node]) -> list[tuple[bytes, bytes | None]]:
+    def _rows(self, table: _Table, page: bytes, nodes: list[Node]) -> Iterator[Row]:
         file = self._file
-        rows: list[tuple[bytes, bytes | None]] = []
         holds_records = table.prefix < PAGES_TABLE
         for node in nodes:
             key = node[0]
             if table.prefix == PAGES_TABLE and not self._is_lasting_page(key):
                 continue
             if file.has_unchanged_value(page, node):
-                rows.append((table.prefix + key, None))
+                yield table.prefix + key, None
             elif not holds_records or not file.value(page, node, HEADER_BYTES)[FLAGS_AT] & _EVICTABLE:
                 value = file.value(page, node)
                 self.read_bytes += len(value)
-                rows.append((table.prefix + key, value))
-        return rows
+                yield table.prefix + key, value
 
     def _is_lasting_page(self, key: bytes) -> bool:
         """Return whether a row of the shared table is the owner row or a page of a non-evictable collection."""

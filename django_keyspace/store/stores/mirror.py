@@ -42,9 +42,11 @@ type Change = tuple[bytes, bytes | None]
 class ScratchFailed(StorageError):
     """A temporary file could not be used, so its content is unknown."""
 
-    def __init__(self, error: Exception) -> None:
+    def __init__(self, error: lmdb.Error | OSError) -> None:
+        # LMDB's message begins with the file's random name.
+        reason = str(error).rpartition(": ")[2] if isinstance(error, lmdb.Error) else error.strerror
         super().__init__(
-            f"A temporary file in {folder_for_large_files()} failed: {error}. It needs up to twice the size of the "
+            f"A temporary file in {folder_for_large_files()} failed: {reason}. It needs up to twice the size of the "
             "store. Free some space there, or set TMPDIR to a folder on a larger disk."
         )
 

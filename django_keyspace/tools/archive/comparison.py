@@ -41,11 +41,15 @@ class Comparison:
         self._miscount = 0
         self.whole_passes = 0
 
-    def catch_up(self, source: ChangeSource) -> Reading:
-        """Make the mirror equal to the store's latest state, and return that. Raises KeyspaceError."""
+    def catch_up(self, source: ChangeSource, before_pass: Callable[[], object]) -> Reading:
+        """Make the mirror equal to the store's latest state, and return that. Raises KeyspaceError.
+
+        ``before_pass`` is called before each whole pass, since the store may be another one then.
+        """
         passes = 0
         while True:
             if self._known is None:
+                before_pass()
                 self._known = self._read_all(source)
                 passes += 1
             reading = self._read_changes(source, self._known)

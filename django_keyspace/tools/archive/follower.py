@@ -3,7 +3,7 @@
 import os
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Final
 
@@ -11,6 +11,7 @@ from django.core.management.base import CommandError
 
 from django_keyspace._platform import steady_s
 from django_keyspace._platform.features import require_page_stamps
+from django_keyspace._platform.freeze_guard import FreezeGuard
 from django_keyspace.exceptions import (
     AuthenticationFailed,
     ConfigurationError,
@@ -23,7 +24,7 @@ from django_keyspace.store.files.file_ownership import make_folders
 from django_keyspace.store.stores.mirror import ScratchFailed
 from django_keyspace.tools.archive.files import Origin, disk_errors
 from django_keyspace.tools.archive.session import Report, Session, Stopped, StoreReplaced
-from django_keyspace.tools.archive.sources import ChangeSource, change_source
+from django_keyspace.tools.archive.sources import FROZEN_S, ChangeSource, change_source
 from django_keyspace.tools.archive.times import site_time_zone
 from django_keyspace.tools.archive.writer import ArchiveChanged
 from django_keyspace.tools.targets import Target
@@ -42,7 +43,8 @@ class Follower:
     """Runs the rounds, and recovers from errors.
 
     Arguments:
-        open_target: returns the store to follow. It is called again after each error of the store.
+        open_target: returns the store to follow, or raises if the site refuses it. It is called again whenever the store
+            may have been replaced.
         member: the cluster member to read from; None to choose one.
         inform, warn: get sentences about progress, and about trouble. Each trouble is reported once.
     """
@@ -77,7 +79,7 @@ class Follower:
     def run(self) -> None:
         """Follow the store until :meth:`stop`. Raises KeyspaceError or CommandError if it cannot even begin."""
         require_page_stamps()
-        store = self._open_target().store  # before anything is created
+        store = self._open_guarded().store  # before anything is created
         if store is not None and Path(self._folder).resolve().is_relative_to(store.path):
             raise ConfigurationError(
                 f"{self._folder} is in the store's own folder, and would be lost with it. Nothing was written. Name another."
@@ -95,6 +97,11 @@ class Follower:
             finally:
                 self._close_source()
                 self._close_session()
+
+    def _open_guarded(self) -> Target:
+        # Opening a folder takes its writer lock.
+        with closing(FreezeGuard(FROZEN_S)) as guard, guard.armed():
+            return self._open_target()
 
     def _run_rounds(self) -> None:
         while True:
@@ -118,9 +125,11 @@ class Follower:
 
     def _run_round(self, next_round_s: float, *, is_last: bool) -> None:
         if self._session is None:
-            self._session = Session(self._folder, self._keep_ms, self._warn, lambda: self._is_stopping)
+            self._session = Session(
+                self._folder, self._keep_ms, self._warn, lambda: self._is_stopping, self._open_guarded
+            )
         if self._source is None:
-            target = self._open_target()
+            target = self._open_guarded()
             description = site_description(target)
             self._site = Origin(
                 database=description.database,

@@ -42,13 +42,22 @@ class Session:
         keep_ms: the retention.
         warn: gets a sentence about trouble that does not stop the backup.
         is_stopping: returns whether a long pass should be given up.
+        check_store: raises if the site refuses its store. It is called whenever that may have been replaced.
     """
 
-    def __init__(self, folder: str, keep_ms: int, warn: Report, is_stopping: Callable[[], bool] = bool) -> None:
+    def __init__(
+        self,
+        folder: str,
+        keep_ms: int,
+        warn: Report,
+        is_stopping: Callable[[], bool] = bool,
+        check_store: Callable[[], object] = object,
+    ) -> None:
         self._folder = folder
         self._keep_ms = keep_ms
         self._warn = warn
         self._is_stopping = is_stopping
+        self._check_store = check_store
         self._began_ms = clock.wall_ms()
         self._began_s = steady_s()
         self._mirror = Mirror()
@@ -126,7 +135,7 @@ class Session:
         if self._unwritten is not None:
             self._write(*self._unwritten)
         self._source = source
-        state, time_ms = self.comparison.catch_up(source)
+        state, time_ms = self.comparison.catch_up(source, self._check_store)
         origin = replace(site, source=source.kind, store_id=state["store_id"], databases=state["databases"])
         previous = self._writer.point
         if previous is not None and self._has_written and self._pending.is_empty and origin == self._writer.origin:

@@ -51,7 +51,7 @@ def change_source(target: Target, member: str | None) -> ChangeSource:
 
 
 def _ranges(chunks: Iterable[bytes]) -> Iterator[Range]:
-    unpacker = msgpack.Unpacker(max_buffer_size=0)  # no limit, since one leaf may lead to many large values
+    unpacker = msgpack.Unpacker(max_buffer_size=0)  # no limit but that of a value
     for chunk in chunks:
         unpacker.feed(chunk)
         yield from unpacker

@@ -120,7 +120,8 @@ class ArchiveWriter:
         self.origin = origin
 
     def _begin_log(self, time_ms: int) -> None:
-        self._last_number += 1
+        # Numbers follow the clock, so that a new archive does not overwrite the shipped copy of an earlier one.
+        self._last_number = max(self._last_number + 1, time_ms // 1000)
         self._log = ArchiveFile(self._last_number, LOG, self._folder)
         self._log_bytes = 0
         self._log_began_ms = time_ms

@@ -110,8 +110,15 @@ def following(location: object, folder: Path, keep_ms: int = WEEK_MS) -> closing
     return closing(Rounds(location, folder, keep_ms))
 
 
+def files_in(folder: Path) -> dict[str, Path]:
+    """Return the files of an archive, under names whose numbers are counted from 1."""
+    paths = sorted(folder.glob("[!.]*"))
+    stems = sorted({path.stem for path in paths})
+    return {f"{stems.index(path.stem) + 1}{path.suffix}": path for path in paths}
+
+
 def names_in(folder: Path) -> list[str]:
-    return [path.name.lstrip("0") for path in sorted(folder.glob("[!.]*"))]
+    return list(files_in(folder))
 
 
 def size_of(folder: Path) -> int:

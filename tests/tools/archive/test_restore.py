@@ -2,6 +2,7 @@
 
 import os
 import re
+import shutil
 import zipfile
 from collections.abc import Callable
 from pathlib import Path
@@ -24,6 +25,7 @@ from tests.management.conftest import alias_at, run
 from tests.tools.archive.conftest import Clock
 from tests.tools.archive.helpers import (
     copy_of,
+    files_in,
     following,
     lasting_rows,
     names_in,
@@ -144,7 +146,7 @@ def zero_the_tail(path: Path) -> None:
 def test_damage_names_the_last_good_point_and_the_follower_goes_on(
     store: Store, archive: Path, points: list[Point], harm: Callable[[Path], None], name: str, last_good: int
 ) -> None:
-    harm(archive / name.zfill(14))
+    harm(files_in(archive)[name])
     message = refusal(archive)
     assert restored_value(archive, *suggested_until(message)) == last_good
     assert suggested_until(run("keyspace_restore", archive, "--check").error) == suggested_until(message)
@@ -177,9 +179,22 @@ def test_a_copy_may_be_pruned_by_age_and_a_base_be_left_out(store: Store, archiv
     assert names_in(archive) == ["1.base", "1.log", "2.base", "2.log"]
     for name in ("1.base", "2.base", "1.log"):
         copy = copy_of(archive)
-        (copy / f"000000000{name}").unlink()
+        files_in(copy)[name].unlink()
         assert restored_value(copy) == 8
         assert run("keyspace_restore", copy, "--check").code == (name == "1.log")
+
+
+def test_a_new_archive_can_be_shipped_onto_the_copy_of_a_lost_one(
+    store: Store, archive: Path, points: list[Point]
+) -> None:
+    shipped = copy_of(archive)
+    shutil.rmtree(archive)
+    put(store, b"value", b"6")
+    with following(store.path, archive) as rounds:
+        rounds.run()
+    shutil.copytree(archive, shipped, dirs_exist_ok=True)
+    assert run("keyspace_restore", shipped, "--check").error is None
+    assert (restored_value(shipped, "--until", time_of(points[0])), restored_value(shipped)) == (0, 6)
 
 
 def test_every_mode_of_a_backup(store: Store, archive: Path, tmp_path: Path, settings: Any) -> None:

@@ -251,6 +251,15 @@ def test_large_values_beside_a_change_are_not_read(store: Store, archive: Path) 
     assert len(values) == 20 and values.count(None) == 19
 
 
+def test_a_slice_may_end_among_the_large_values_of_one_leaf(store: Store, archive: Path) -> None:
+    fill(store, 20, 300_000)
+    with following(store.path, archive) as rounds:
+        with rounds.source.read(b"", 0, b"\0\0" + b"0000010") as (_, ranges):
+            assert [[key[-2:] for key, _ in rows] for _, _, rows in ranges] == [[b"10"], [b"11"], [b"12"], [b"13"]]
+        rounds.run()
+    assert restored_rows(archive) == lasting_rows(store)
+
+
 def test_pruning_keeps_the_retention_and_no_more(store: Store, archive: Path, clock: Clock) -> None:
     points = []
     with following(store.path, archive, keep_ms=10_000) as rounds:
@@ -264,9 +273,11 @@ def test_pruning_keeps_the_retention_and_no_more(store: Store, archive: Path, cl
 
 
 def test_a_wrong_clock_deletes_nothing_and_its_correction_counts(store: Store, archive: Path, clock: Clock) -> None:
-    with following(store.path, archive) as rounds:
+    with following(store.path, archive, keep_ms=HOUR_MS) as rounds:
         points = []
-        for jump_ms in (0, 0, 10**10, 0, -(10**10), 0):
+        # The second point begins another base, and the first base is still needed.
+        for pause_ms, jump_ms in ((0, 0), (HOUR_MS + 1, 0), (0, 10**10), (0, 0), (0, -(10**10)), (0, 0)):
+            clock.wait(pause_ms)
             clock.now_ms += jump_ms
             put(store, b"value", b"%d" % len(points))
             points.append(rounds.point())
