@@ -16,7 +16,15 @@ from tests.support.waiting import await_condition
 
 BACKEND = "django_keyspace.task_backend.KeyspaceBackend"
 # The search for doctests would import these, but they need a site.
-collect_ignore = ["admin_cases.py", "admin_site.py", "browser_cases.py", "shop.py", "stepping.py", "subclass.py"]
+collect_ignore = [
+    "admin_cases.py",
+    "admin_site.py",
+    "browser_cases.py",
+    "postgresql_site.py",
+    "shop.py",
+    "stepping.py",
+    "subclass.py",
+]
 
 
 class Site:
