@@ -24,6 +24,10 @@ def of_forget(name: str) -> NamedTest:
     return NamedTest("../store/writes/test_forget.py", f"test_{name}")
 
 
+def without_the_flag_of_locks(kinds: Any) -> Any:
+    return kinds & ~int(Flag.LEASE)
+
+
 def keep_the_failed_context(original: Any) -> Any:
     def add(draft: Any, *arguments: Any) -> Any:
         context = draft._context
@@ -97,7 +101,7 @@ TABLE = [
         "draft-locks",
         "A light entry may use locks (rule 65).",
         f"{DRAFT}._KINDS",
-        lambda kinds: kinds & ~int(Flag.LEASE),
+        without_the_flag_of_locks,
         of_draft("rule_65_an_ordinary_entry_leaves_no_trace"),
     ),
     RuntimeMutation(
