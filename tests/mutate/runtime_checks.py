@@ -16,14 +16,17 @@ import pytest
 
 from django_keyspace.node.etcd.driver import EtcdDriver
 from django_keyspace.node.replication.driver import RaftDriver
-from tests.mutate import etcd, leases, runtime, stepwise
+from tests.mutate import drafts, early, etcd, leases, runtime, stepwise
 from tests.mutate.runtime import RuntimeMutation, Search
 from tests.mutate.tool import applied
 from tests.sim.run import run_seed
 from tests.sim.watch import UNEXPLAINED_STOP
 
 ROOT = Path(__file__).parents[2]
-MUTATIONS = {mutation.name: mutation for mutation in (*runtime.TABLE, *etcd.TABLE, *leases.TABLE, *stepwise.TABLE)}
+MUTATIONS = {
+    mutation.name: mutation
+    for mutation in (*runtime.TABLE, *etcd.TABLE, *leases.TABLE, *early.TABLE, *drafts.TABLE, *stepwise.TABLE)
+}
 SEEDS = 200
 """The most seeds that a search tries. None is recorded, since changes to the package change what a seed does."""
 REASON_LENGTH = 160

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from . import etcd, leases, runtime, stepwise
+from . import drafts, early, etcd, leases, runtime, stepwise
 from .runtime import NamedTest, Search
 from .runtime_checks import MUTATIONS, verdict_on
 
@@ -20,7 +20,7 @@ def test_is_noticed(name: str) -> None:
 
 
 def test_names_are_unique() -> None:
-    assert len(MUTATIONS) == len(runtime.TABLE) + len(etcd.TABLE) + len(leases.TABLE) + len(stepwise.TABLE)
+    assert len(MUTATIONS) == sum(len(module.TABLE) for module in (runtime, etcd, leases, early, drafts, stepwise))
 
 
 def unchanged(original: Any) -> Any:

@@ -20,14 +20,16 @@ def complaints(events: Sequence[Event], *, evicting: bool = False) -> Iterator[C
     evictable_keys = _evictable_keys(events) if evicting else set()
     for name, check in CHECKS.items():
         for text, event in check(events):
-            if check is lost_writes and event.result is None and tuple(event.call[1:3]) in evictable_keys:
+            may_be_eviction = check is counters or (check is lost_writes and event.result is None)
+            if may_be_eviction and tuple(event.call[1:3]) in evictable_keys:
                 continue
             yield name, f"{text}\n  {event.line()}", event
 
 
 def _evictable_keys(events: Sequence[Event]) -> set[model.Address]:
     sets = (event.call for event in events if event.call[0] == "set")
-    return {(database, key) for _, database, key, (_, flags, _), *_ in sets if flags & Flag.EVICTABLE}
+    counted = {event.call[1:3] for event in events if event.call[0] == "incr" and event.call[6] & Flag.EVICTABLE}
+    return counted | {(database, key) for _, database, key, (_, flags, _), *_ in sets if flags & Flag.EVICTABLE}
 
 
 def _answered(events: Iterable[Event], *names: str) -> list[Event]:

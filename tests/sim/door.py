@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.operations import Limits, check_call
+from django_keyspace.operations.early_answers import marked_if_light
 from django_keyspace.store.records.record import ValueType, payload_of
 from tests.sim.leases import with_grant
 from tests.sim.world import Violated
@@ -39,6 +40,9 @@ def serve(node: SimNode, writer: int, request: Any, reply: Reply) -> None:
             _, used_keys, _ = question[-1]
             node.runtime.grantor.note_uses(0, used_keys)
         if level == "write":
+            # The fourth client asks for no early answers, like one of an earlier release.
+            if node.cluster.plan.profile.answers_early and writer != 4:
+                call = marked_if_light(call)
             node.writes.propose(call, _size(call), partial(_answer, node, question, reply), writer)
         elif level == "script":
             _Script(node, call, reply)
@@ -55,7 +59,7 @@ def serve(node: SimNode, writer: int, request: Any, reply: Reply) -> None:
             level = "safe" if level == "provisional" else level
             node.check_has_data()
             on_ready = partial(_read, node, question if level == "safe" else None, call, reply)
-            node.runtime.read(level, on_ready, min_index, max_staleness_ms)
+            node.runtime.read(level, on_ready, min_index, max_staleness_ms, call)
     except KeyspaceError as error:
         reply(error)
 
@@ -70,7 +74,7 @@ def _answer(node: SimNode, question: Any, reply: Reply, results: list[Any]) -> N
         reply(result)
         return
     grant = node.runtime.grantor.after_write(question) if question else None
-    reply(with_grant((result, node.runtime.applied_index, 0), grant, node))
+    reply(with_grant((result, node.runtime.reads.answered_index, 0), grant, node))
 
 
 def _read(node: SimNode, question: Any, call: Any, reply: Reply, view: Any) -> None:

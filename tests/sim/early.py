@@ -17,6 +17,7 @@ from django_keyspace.node.state.entries import is_forget, logged_calls
 from django_keyspace.node.state.identity import read_identity
 from django_keyspace.node.state.mark import MARK_FILE
 from django_keyspace.operations import FORGET_SINCE, is_upkeep
+from django_keyspace.store.stores.draft import tables_of
 from tests.sim.workload import CACHED_KEYS
 from tests.sim.world import Violated
 
@@ -42,7 +43,7 @@ KINDS = (
     *(f"early:strike:{name}" for name in BURST_STRIKES),
     *(f"early:hit:{moment}" for moment in CHANCES),
     "early:answer", "early:taken_back", "early:unsure_vote", "early:not_taken_back", "early:forget", "early:lost",
-    "early:old_member",
+    "early:old_member", "early:compared",
 )  # fmt: skip
 """The events that must occur in many seeds of the mix ``bursts``."""
 
@@ -185,6 +186,22 @@ class EarlyWatch:
             self.counts["early:forget"] += 1
             self.forgets.append(entry)
         self.check_survival(entry)
+
+    def compare_with_draft(self, node: SimNode, applied_index: int) -> None:
+        """If a leader has just applied an entry of its draft, its store has the drafted rows."""
+        drafted = [entry for entry in node.runtime.light_entries.draft.entries if entry.index <= applied_index]
+        committed, _ = self.cluster.watch.committed[applied_index]
+        if not drafted or drafted[-1].index != applied_index or committed.term != node.raft.term:
+            return
+        rows = {address: value for entry in drafted for address, value in entry.rows.items()}
+
+        def read_rows(txn: Any, environment: Any) -> dict[Any, Any]:
+            handles = {table: handle for handle, table in tables_of(environment).items()}
+            return {(table, key): txn.get(key, db=handles[table]) for table, key in rows}
+
+        self.counts["early:compared"] += 1
+        if (stored := node.read_transaction("compare", read_rows)) != rows:
+            raise Violated(f"{node.id} has drafted {rows!r:.400} up to {applied_index}, and applied {stored!r:.400}")
 
     def check_survival(self, committed: Entry) -> None:
         """A committed entry replaces an answered one only after a FORGET, and gives its revision to no other write."""

@@ -7,7 +7,7 @@ from collections import Counter
 
 import pytest
 
-from tests.sim import leases, network
+from tests.sim import early, leases, network
 from tests.sim.complaints import complain
 from tests.sim.profiles import PROFILES
 from tests.sim.run import KINDS, Outcome, Totals, run_many, run_seed
@@ -64,6 +64,29 @@ def test_no_client_can_read_an_outdated_copy(log: str) -> None:
     assert {kind for kind in leases.KINDS if not counts[kind]} <= ({"lease:overtaken"} if log == "etcd" else set())
     assert counts["lease:read"] > 1_000
     assert counts["undecided"] == 0
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("profile", ["bursts", "troubled bursts"])
+def test_early_answers_are_lost_only_when_the_cache_is_emptied(profile: str) -> None:
+    counts = run_many(range(8), profile=profile, tell=complain).counts
+    assert counts["early:answer"] > 100
+    assert counts["undecided"] == 0
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+@pytest.mark.exhaustive
+def test_every_kind_of_fault_strikes_a_burst() -> None:
+    totals = Totals(early.KINDS)
+    for seed in range(8, 300):
+        outcome = run_seed(seed, "bursts")
+        complain(outcome)
+        totals.add(outcome)
+        if not totals.missing:
+            break
+    assert totals.missing == []
 
 
 @pytest.mark.slow

@@ -19,6 +19,7 @@ from django_keyspace.node.raft.messages import Entry
 SEED_BITS: Final = 32
 _CHECKSUM: Final = Struct("<I")
 _HEAD: Final = Struct("<IQQB")
+_FRAMING_BYTES: Final = _CHECKSUM.size + _HEAD.size
 
 
 class Tail:
@@ -53,18 +54,22 @@ class Tail:
         Raises:
             NoSpace, DiskFailed: the write failed. The earlier records are intact.
         """
-        records = b""
-        for index, term, kind, data in entries:
-            record = _HEAD.pack(len(data), index, term, kind) + data
-            records += _CHECKSUM.pack(crc32(record, self._seed)) + record
-        if self._offset + len(records) > self._half_end_offset:
-            if len(records) > self._half_bytes or self._other_half_end > (term, synced_index):
+        last = entries[-1]
+        size_bytes = 0
+        for entry in entries:
+            size_bytes += _FRAMING_BYTES + len(entry.data)
+        if self._offset + size_bytes > self._half_end_offset:
+            if size_bytes > self._half_bytes or self._other_half_end > (last.term, synced_index):
                 return False
             self._turn_to_other_half()
-        self._file.write_unsynced(self._offset, records)
-        self._offset += len(records)
-        self.last_term = term
-        self.last_index = index
+        parts: list[bytes] = []
+        for index, term, kind, data in entries:
+            record = _HEAD.pack(len(data), index, term, kind) + data
+            parts += (_CHECKSUM.pack(crc32(record, self._seed)), record)
+        self._file.write_unsynced(self._offset, b"".join(parts))
+        self._offset += size_bytes
+        self.last_term = last.term
+        self.last_index = last.index
         return True
 
     def _turn_to_other_half(self) -> None:
@@ -95,7 +100,7 @@ def entries_after(content: bytes, seed: int, last_index: int, last_term: int) ->
 def _entries_in(half: bytes, seed: int) -> Iterator[Entry]:
     """Yield the entries of a half, up to the first invalid record."""
     offset = 0
-    while (data_offset := offset + _CHECKSUM.size + _HEAD.size) <= len(half):
+    while (data_offset := offset + _FRAMING_BYTES) <= len(half):
         (checksum,) = _CHECKSUM.unpack_from(half, offset)
         head_offset = offset + _CHECKSUM.size
         data_bytes, index, term, kind = _HEAD.unpack_from(half, head_offset)

@@ -29,8 +29,9 @@ from django_keyspace.node.raft import (
     make_membership,
 )
 from django_keyspace.node.state.data_folder import DataFolder
-from django_keyspace.node.state.entries import logged_calls, pack_calls
+from django_keyspace.node.state.entries import is_forget, logged_calls, pack_calls
 from django_keyspace.node.state.identity import Identity, addresses_of, member_info, read_identity, write_identity
+from django_keyspace.node.state.mark import Mark
 from django_keyspace.node.state.snapshot_files import Snapshot
 from django_keyspace.node.state.startup import open_state
 from django_keyspace.node.state.state_machine import Machine
@@ -120,6 +121,21 @@ class Started:
 def recover(path: Path, to: Path) -> tuple[Findings, Identity]:
     with Recovery(str(path), segment_bytes=SEGMENT_BYTES) as recovery:
         return recovery.findings, recovery.make(str(to), "127.0.0.1:9000")
+
+
+@pytest.mark.parametrize("was_rebooted", [False, True])
+def test_rule_77_recovery_takes_the_tail_back_or_empties_the_cache(tmp_path: Path, was_rebooted: bool) -> None:
+    old = make_node(tmp_path / "old", last=5, commit=5, applied=5)
+    disk = HostDisk(str(old))
+    with closing(Journal.open(disk)) as journal:
+        mark = Mark(disk, journal, "an earlier boot" if was_rebooted else boot_id())
+        mark.create(seed=1).append([entry(6), entry(7)], synced_index=5)
+        mark.close_tail()
+    _, identity = recover(old, tmp_path / "new")
+    assert not identity.may_be_marked
+    with closing(Started(tmp_path / "new")) as started:
+        assert started.count == total(5 if was_rebooted else 7)
+        assert is_forget(started.journal.entries(6, 6, 0)[0]) is was_rebooted
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ from django_keyspace.node.raft.state import TRANSITIONS
 from tests.mutate.table import TABLE
 
 ROOT = Path(__file__).resolve().parents[3]
-RULES = 64
+RULES = 81
 
 
 def section(heading: str) -> str:
