@@ -246,7 +246,7 @@ class NodeConfig:
             raft = Config(election_ticks=TICKS_PER_ELECTION, stuck_ticks=stuck_ticks)
         except InvalidConfig as error:
             raise ConfigurationError(str(error)) from error
-        answers_early = self.durability != "commit" and "KEYSPACE_EARLY_ANSWERS" in os.environ
+        answers_early = self.durability != "commit"
         return RuntimeSettings(
             tick_ms=tick_ms, raft=raft, snapshot_entries=self.snapshot_entries, answers_early=answers_early
         )
