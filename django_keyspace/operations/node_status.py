@@ -78,9 +78,10 @@ class ClusterStatus(TypedDict, total=False):
 
 
 class StoreSummary(TypedDict, total=False):
-    """The statistics of a node's store."""
+    """The statistics of a node's store. ``records`` leaves out ``model_records``, which a node of 0.20.0 does not report."""
 
     records: int
+    model_records: int
     used_bytes: int
     max_bytes: int
     file_bytes: int

@@ -115,7 +115,6 @@ class FakeCluster:
     """
 
     def __init__(self) -> None:
-        self.model_records = [0, 0]
         self.statuses = {"n1": status("n1", "leader"), "n2": status("n2"), "n3": status("n3")}
         self.asked: list[tuple[Any, ...]] = []
         self.before_asking: Callable[[FakeCluster], None] = lambda cluster: None
@@ -142,9 +141,6 @@ class FakeCluster:
         if self.refusals:
             raise self.refusals.pop(0)
         return getattr(self, name)(*arguments)
-
-    def status(self) -> dict[str, Any]:
-        return {"model_records_by_database": self.model_records}
 
     def members(self) -> list[dict[str, Any]]:
         return self.statuses["n1"]["members"]

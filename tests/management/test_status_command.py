@@ -4,6 +4,7 @@ import io
 import json
 import subprocess
 import sys
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -12,8 +13,11 @@ from django.core.management import call_command
 from django.core.management.base import CommandError
 from django.test import override_settings
 
+from django_keyspace.backend import KeyspaceCache
+from django_keyspace.operations import MODELS_BASE
 from django_keyspace.testing import running_node
 from tests.management.fakes import LOCATION, FakeCluster, alone, member, status
+from tests.store.helpers import val
 from tests.support.certificates import Certificates
 
 PATIENT = ("--timeout", "20000")
@@ -48,10 +52,28 @@ def test_the_nodes_of_a_location(cluster: FakeCluster) -> None:
     assert all(text in out for text in ("100@3", "10.0 GiB", "2 h 5 m", "0.1.0", "127.0.0.1:7003"))
 
 
-def test_model_records_are_counted_below_the_table(cluster: FakeCluster) -> None:
-    without, _ = run("--location", LOCATION)
-    cluster.model_records = [1_000, 2_000]
-    assert run("--location", LOCATION) == (f"{without}The records column leaves out 3,000 model records.\n", None)
+def test_the_records_of_a_node_include_those_of_models(cluster: FakeCluster) -> None:
+    for node_status in cluster.statuses.values():
+        node_status["store"] |= {"records": 102, "model_records": 8_976}
+    out, _ = run("--location", LOCATION)
+    assert out.count(" 9,078 ") == 3
+    assert out.endswith("The records include 8,976 model records.\n")
+
+
+@pytest.mark.parametrize("on_node", [False, pytest.param(True, marks=pytest.mark.node)])
+def test_a_store_leads_with_all_its_records(store_folder: Path, on_node: bool) -> None:
+    with running_node() if on_node else nullcontext() as node:
+        location = node.location if node else str(store_folder)
+        engine = KeyspaceCache(location, {})._alias_state.safe_engine
+        for database, key in [(0, b"page"), (MODELS_BASE, b"r1"), (MODELS_BASE, b"r2")]:
+            engine.execute("set", database, key, val(b"v", kept=True), None, "always")
+        out, _ = run("--location", location)
+        verdict, _ = run("--location", location, "--check")
+    if on_node:
+        assert out.splitlines()[1].split()[8] == "3"
+    else:
+        assert ": 3 records (2 for models), " in out.splitlines()[0]
+        assert "; 3 records (2 for models); " in verdict
 
 
 def test_one_address_finds_all_nodes(cluster: FakeCluster) -> None:

@@ -223,12 +223,17 @@ def health_of_store(name: str, statistics: Mapping[str, Any]) -> Verdict:
     free_bytes = statistics["disk_free_bytes"]
     warnings = about_headroom(statistics) + about_file(statistics)
     is_disk_low = free_bytes < DISK_FREE_BYTES_MIN
-    content = counted(statistics["records"], "record")
-    if model_records := sum(statistics.get("model_records_by_database", ())):
-        content += f" and {counted(model_records, 'record')} for models"
-    sentence = f"{name}; {content}; {size(free_bytes)} free on disk"
+    sentence = f"{name}; {all_records(statistics)}; {size(free_bytes)} free on disk"
     sentence += ": a full disk stops writes." if is_disk_low else "."
     # The store has non-evictable data, but there is no limit to compare it with.
     if statistics.get("kept_bytes") and not statistics["max_bytes"]:
         sentence += " Its max_bytes is unknown here: use --alias to check that limit."
     return Verdict(Health.WARNING if is_disk_low or warnings else Health.OK, " ".join([sentence, *warnings]))
+
+
+def all_records(statistics: Mapping[str, Any]) -> str:
+    """Return the number of a store's records in words, such as "9,078 records (8,976 for models)"."""
+    # A node's status has the sum, and a store's has the parts.
+    model_records = statistics.get("model_records") or sum(statistics.get("model_records_by_database", ()))
+    total = counted(statistics["records"] + model_records, "record")
+    return f"{total} ({model_records:,} for models)" if model_records else total

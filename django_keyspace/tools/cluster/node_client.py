@@ -170,18 +170,6 @@ def ask_all(nodes: NodeGroup, timeout_ms: int = ASK_TIMEOUT_MS) -> Answers:
     return result
 
 
-def count_model_records(nodes: NodeGroup, answers: Answers, timeout_ms: int) -> int | None:
-    """Return the number of model records on the leader or on a single node, or None if it does not answer."""
-    single_nodes = (answer for answer in answers.answers if answer.status and answer.status["cluster"] is None)
-    if (node := answers.leader or next(single_nodes, None)) is None:
-        return None
-    try:
-        statistics = ask_node(node.endpoint, nodes.security, "status", timeout_ms=timeout_ms)
-    except KeyspaceError:
-        return None
-    return int(sum(statistics["model_records_by_database"]))
-
-
 def endpoint_of(address: str) -> Endpoint:
     """The endpoint of a node's address."""
     return parse_location(f"keyspace://{address}").endpoints[0]

@@ -212,8 +212,6 @@ def test_single_nodes_are_told_apart_by_more_than_their_names(monkeypatch: pytes
     created_ms = {7001: 5, 7002: 5, 7003: 5}
 
     def ask(endpoint: Any, security: Security, name: str, timeout_ms: int) -> Any:
-        if name == "status":
-            return {"model_records_by_database": []}
         facts = alone()
         facts["store"]["created_ms"] = created_ms[endpoint.port]
         return facts
