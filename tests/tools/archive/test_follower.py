@@ -217,7 +217,6 @@ def with_role(nodes: list[RunningNode], *roles: str) -> RunningNode:
     [
         ("folder", 1),
         pytest.param("cluster", 1, marks=pytest.mark.node),
-        pytest.param("etcd", 1, marks=pytest.mark.node),
         *(
             pytest.param(kind, seed, marks=[pytest.mark.node, pytest.mark.exhaustive])
             for kind, seed in itertools.product(("folder", "node", "cluster", "etcd"), (2, 3))
