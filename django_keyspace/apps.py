@@ -4,7 +4,7 @@ import sys
 from typing import Any
 
 from django.apps import AppConfig
-from django.db.models.signals import pre_migrate
+from django.db.models.signals import post_migrate, pre_migrate
 
 
 class KeyspaceConfig(AppConfig):
@@ -14,15 +14,22 @@ class KeyspaceConfig(AppConfig):
     verbose_name = "Keyspace"
 
     def ready(self) -> None:
-        """Register the system checks, the hooks that isolate tests, and the models of the task backend if it is used."""
+        """Register the system checks, the hooks for tests and ``migrate``, and the models of the task backend if it is used."""
         from django_keyspace.checks import tags  # noqa: F401 - the package registers the other checks
         from django_keyspace.task_entries import tasks_alias
         from django_keyspace.testing import hooks
 
         hooks.install()
+        post_migrate.connect(_create_pairing_table, sender=self)
         pre_migrate.connect(_protect_inherited_records, sender=self)  # each flush would send post_migrate too
         if tasks_alias() is not None:
             from django_keyspace.task_backend import models  # noqa: F401
+
+
+def _create_pairing_table(using: str, **kwargs: object) -> None:
+    from django_keyspace.management.pairing_table import create_pairing_table
+
+    create_pairing_table(using)
 
 
 def _protect_inherited_records(stdout: Any = None, **kwargs: object) -> None:

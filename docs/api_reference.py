@@ -93,6 +93,7 @@ REMEDIES = {
         ["StorageError", "NoSpace", "LockTimeout", "DamagedStore", "UncleanStore", "ForeignStore"],
         "See [the remedies](../operate/trouble.md#by-error).",
     ),
+    "WrongStore": "See [Lost and moved stores](../operate/lost-store.md).",
     "UnsafeFork": "C programs such as [uWSGI](../deploy/one-host.md#processes) can do that.",
     "TransportError": "No node ran the call, even after [retries](../deploy/outages.md#retries). Try again later, and see "
     "[Failures](../operate/trouble.md#failures-of-nodes-and-clusters). Logs may also name errors such as `NotLeader`, which "

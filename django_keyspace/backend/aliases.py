@@ -1,9 +1,11 @@
 """Decides which aliases of ``CACHES`` use this package: those whose backend is ``KeyspaceCache`` or a subclass."""
 
+from __future__ import annotations
+
 import contextlib
 import functools
 from collections.abc import Mapping
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from django.conf import settings
 from django.core.cache import caches
@@ -15,6 +17,9 @@ from django_keyspace.backend.config.entries import native_options
 from django_keyspace.backend.config.options import Config, make_config
 from django_keyspace.backend.tagging.key_value_models import defined_models as defined_models
 from django_keyspace.exceptions import ConfigurationError
+
+if TYPE_CHECKING:
+    from django_keyspace.backend.pairing.rules import Pairing
 
 
 def is_keyspace_entry(entry: Mapping[str, Any]) -> bool:
@@ -62,6 +67,13 @@ def alias_config(alias: str) -> Config:
         ConfigurationError: see :func:`keyspace_cache`.
     """
     return keyspace_cache(alias)._alias_state.config
+
+
+def pairing_of(alias: str) -> Pairing | None:
+    """Return what checks an alias's store. None if the alias accepts any store, or is invalid, which others report."""
+    with contextlib.suppress(ConfigurationError, ImproperlyConfigured, ImportError):
+        return keyspace_cache(alias)._alias_state.pairing
+    return None
 
 
 def valid_configs() -> dict[str, Config]:

@@ -4,6 +4,7 @@ from typing import Any
 
 from django_keyspace.backend.locks import TOKEN_COUNTER
 from django_keyspace.store.records.record import Flag
+from django_keyspace.store.records.store_mark import MARK_KEY
 from tests.management.conftest import Place
 
 HOSTILE = "\x1b]0;owned\x07\x1b[2J\x9b31m\u202egnp.exe\r\nroot# <script>alert(1)</script>"
@@ -31,7 +32,7 @@ def contents(store: Any) -> dict[int, list[tuple[bytes, bytes]]]:
         database: [
             (key, record[:1] + bytes([record[1] & ~Flag.OVERLAID]) + record[26:])
             for key, record in store.read("list", database, b"", b"", False, True, 1000, True)[0]
-            if (database, key) != TOKEN_COUNTER
+            if (database, key) != TOKEN_COUNTER and key != MARK_KEY
         ]
         for database in (0, 2, MODELS)
     }

@@ -18,6 +18,7 @@ from django_keyspace.testing import RunningNode
 from tests.management.conftest import alias_at, run
 
 REQUIRED = {
+    "keyspace_adopt": "records",
     "keyspace_backup": "--to file",
     "keyspace_clear": "--database 0",
     "keyspace_copy": "from to",

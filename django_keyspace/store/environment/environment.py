@@ -59,6 +59,7 @@ from django_keyspace.store.files.row_read_ahead import RowReadAhead
 from django_keyspace.store.options import MAP_BYTES_LEAST, READERS_MAX, StoreOptions
 from django_keyspace.store.records.key_walk import VisibleCounts
 from django_keyspace.store.records.record import META_KEY as META_KEY
+from django_keyspace.store.records.store_mark import MARK_KEY
 
 logger = logging.getLogger("django_keyspace.store")
 
@@ -650,6 +651,12 @@ class Environment:
             return 0
         return int(struct.unpack_from("<Q", counts, 8 * index)[0])
 
+    def _model_records(self, txn: Any, database: int) -> int:
+        """Return how many records the models in a database have. The store's mark lies among them, and does not count."""
+        count = self.kept_records(txn, database)
+        has_mark = count > 0 and txn.get(MARK_KEY, db=self.databases[database]) is not None
+        return count - 1 if has_mark else count
+
     def change_kept_records(self, txn: Any, changes: dict[int, int]) -> bool:
         """Add to the counts of records that are not evictable. Returns True if the store has any now.
 
@@ -799,7 +806,9 @@ class Environment:
             "records": sum(record_counts),
             "records_by_database": record_counts,
             "kept_records_by_database": [self.kept_records(txn, number) for number in database_numbers],
-            "model_records_by_database": [self.kept_records(txn, MODELS_BASE + number) for number in database_numbers],
+            "model_records_by_database": [
+                self._model_records(txn, MODELS_BASE + number) for number in database_numbers
+            ],
             "expiries": int(txn.stat(self.overlay)["entries"]) // 2,  # each key has two entries
             "used_bytes": live_bytes,
             "max_bytes": self.options.max_bytes,

@@ -24,6 +24,7 @@ from django_keyspace.operations import Call
 from django_keyspace.operations.ordered_encoding import read_ordered
 from django_keyspace.operations.range_scans import RangeCount, first_key_call
 from django_keyspace.store.records.record import HEADER_BYTES, ValueType, payload_of, revision_of, unchanged
+from django_keyspace.store.records.store_mark import MARK_KEY
 from django_keyspace.tools.output.tables import counted
 from django_keyspace.tools.transfer.copy_progress import CopyProgress
 from django_keyspace.tools.transfer.record_pages import BATCH_BYTES_MAX, Database, Omission, call_for, fingerprint
@@ -48,7 +49,7 @@ _REINDEX: Final = (
 def find_models(database: Database) -> tuple[list[bytes], list[bytes]]:
     """Return the prefixes of the models in a database, and the keys that belong to no model.
 
-    It reads only the first key of each kind and model. The counter of fencing tokens is left out.
+    It reads only the first key of each kind and model. The counter of fencing tokens and the store's mark are left out.
     """
     model_prefixes = set()
     other_keys = []
@@ -64,7 +65,7 @@ def find_models(database: Database) -> tuple[list[bytes], list[bytes]]:
             other_keys.append(keys[0])
             start_key = keys[0] + b"\0"
     # TOKEN_COUNTER is a pair of a database number and a key.
-    return sorted(model_prefixes), [key for key in other_keys if key != TOKEN_COUNTER[1]]
+    return sorted(model_prefixes), [key for key in other_keys if key not in (TOKEN_COUNTER[1], MARK_KEY)]
 
 
 @dataclass(slots=True)

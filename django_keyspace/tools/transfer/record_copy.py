@@ -39,6 +39,7 @@ from django_keyspace.tools.transfer.record_pages import (
     write_all,
 )
 from django_keyspace.tools.transfer.resume_files import NoteFile
+from django_keyspace.tools.transfer.store_marks import pass_on_ids
 
 FORMAT: Final = 1
 TOKEN_COUNTER_FLAGS: Final = int(Flag.EVICTABLE | Flag.LEASE)
@@ -162,6 +163,7 @@ class RecordCopy:
                     _expiry_calls(self.source.store, source_database, target_database, self.plan.prefix),
                 )
             self._progress.end_part()
+        pass_on_ids(self.source, self.target, self.plan)
         self.marks.remove()
         self.existing = self._progress.existing
         # These are the keys that a resumed copy with --keep-existing has not written again.

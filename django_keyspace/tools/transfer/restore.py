@@ -32,6 +32,7 @@ from django_keyspace.tools.transfer.object_copy import SEQUENCE
 from django_keyspace.tools.transfer.record_pages import Advance, Database
 from django_keyspace.tools.transfer.restore_target import require_empty, restore_target
 from django_keyspace.tools.transfer.scratch import needing_room, scratch_folder
+from django_keyspace.tools.transfer.store_marks import mark_restored
 
 _TERM: Final = 1
 _BOOT_OF_BACKUP: Final = "restored"
@@ -126,7 +127,9 @@ def _prepare_for_use(folder: Folder, skip_ids: int) -> dict[str, Any]:
                 # The last three arguments are the default, the expiry and the flags, which only a missing key
                 # would need.
                 store.write("incr", MODELS_BASE + number, key, skip_ids, None, None, 0)
-        status = Target(folder.path, engine).status()
+        restored = Target(folder.path, engine)
+        mark_restored(restored)
+        status = restored.status()
     finally:
         forget_store(store)
     folder.refresh().keeps_records = any(status["kept_records_by_database"]) or any(status["model_records_by_database"])

@@ -5,6 +5,7 @@ from collections import Counter
 from django_keyspace.exceptions import DamagedStore
 from django_keyspace.operations import MODELS_BASE
 from django_keyspace.store.records.record import payload_of
+from django_keyspace.store.records.store_mark import MARK_KEY
 from django_keyspace.tools.targets import Target
 from django_keyspace.tools.transfer.copy_plan import CopyPlan
 from django_keyspace.tools.transfer.record_pages import Database, belongs_to_tags, is_lease
@@ -17,6 +18,8 @@ def count_unrestorable(source: Target, plan: CopyPlan) -> Counter[str]:
     unexpired_count = 0
     for number, _ in plan.parts():
         for key, record in Database(source.engine.execute, number).rows():
+            if number >= MODELS_BASE and key == MARK_KEY:
+                continue  # the stored counts leave it out too
             unexpired_count += 1
             if number < MODELS_BASE and (reason := _reason(key, record)):
                 counts[reason] += 1

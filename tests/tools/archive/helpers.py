@@ -14,6 +14,7 @@ from django_keyspace._platform.features import HAS_PAGE_STAMPS
 from django_keyspace.node.process import node_environment
 from django_keyspace.store import Store, forget_store
 from django_keyspace.store.records.record import FLAGS_AT, Flag
+from django_keyspace.store.records.store_mark import MARK_KEY
 from django_keyspace.store.tables import pages
 from django_keyspace.tools.archive.files import Origin, Point
 from django_keyspace.tools.archive.history import Archive
@@ -46,7 +47,8 @@ def lasting_rows(store: Store) -> dict[tuple[object, bytes], bytes]:
         addresses = set()
         for number, handle in environment.databases.items():
             for key, record in txn.cursor(handle):
-                if not record[FLAGS_AT] & Flag.EVICTABLE:
+                # A restore adds a mark to a store that has none.
+                if not record[FLAGS_AT] & Flag.EVICTABLE and key != MARK_KEY:
                     rows[number, key] = record
                     if record[FLAGS_AT] & Flag.PAGED:
                         addresses.add(pages.address_of(number, pages.id_of(record)))

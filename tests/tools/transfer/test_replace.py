@@ -17,6 +17,7 @@ from django_keyspace.backend.locks import TOKEN_COUNTER
 from django_keyspace.client.embedded import EmbeddedEngine
 from django_keyspace.exceptions import NoConnection, NoSpace, UnreadableRecord
 from django_keyspace.operations import MODELS_BASE, WRITES
+from django_keyspace.store.records.store_mark import MARK_KEY
 from django_keyspace.testing import running_node
 from django_keyspace.tools.transfer.record_pages import Database, fingerprint
 from tests.management.conftest import Place, alias_at, run
@@ -33,12 +34,12 @@ def backup(tmp_path: Path) -> Path:
 
 
 def state(execute: Any) -> dict[tuple[int, bytes], bytes]:
-    """Everything but the counters of ids and tokens, which never go back."""
+    """Everything but the store's mark and the counters of ids and tokens, which never go back."""
     return {
         (database, key): fingerprint(record)
         for database in (0, 1, 2, MODELS_BASE)
         for key, record in Database(execute, database).rows()
-        if (database, key) != TOKEN_COUNTER and not key.startswith(b"smoves.")
+        if (database, key) != TOKEN_COUNTER and key != MARK_KEY and not key.startswith(b"smoves.")
     }
 
 

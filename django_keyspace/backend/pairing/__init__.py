@@ -1,0 +1,1 @@
+"""Pairs a durable alias with the site's SQL database, which remembers the alias's store after that is lost."""

@@ -1,0 +1,1 @@
+"""Tests of the rule that a site uses only its own durable store."""
