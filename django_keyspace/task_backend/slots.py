@@ -65,12 +65,13 @@ class Slot:
     def __init__(self, file: IO[bytes]) -> None:
         self.file = file
         self._map = mmap.mmap(file.fileno(), _SIZE_BYTES)
+        # The watchdog writes at the file's offset, which mapping resets on Windows.
+        file.seek(_SIZE_BYTES)
 
     @classmethod
     def create(cls) -> Self:
         """Return a supervisor's end of a new file."""
         file = tempfile.TemporaryFile(prefix="keyspace-worker-", buffering=0)  # noqa: SIM115 - see close()
-        # Both processes share the file's offset, so the watchdog writes after these bytes.
         file.write(bytes([_FORMAT]).ljust(_SIZE_BYTES, b"\0"))
         return cls(file)
 
