@@ -14,7 +14,7 @@ import pytest
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.exceptions import ProtocolError
 from django_keyspace.node import process as node_process
-from django_keyspace.testing import running_cluster, running_node
+from django_keyspace.testing import RunningCluster, running_cluster, running_node
 from django_keyspace.testing.cluster import await_found
 from tests.cluster.upgrading import await_caught_up, digests, hand_over, restart, writing
 from tests.support.earlier_releases import LAST_RELEASE, release_source
@@ -56,6 +56,10 @@ print(len(tokens), cache.incr("visits", default=0), Visit.objects.filter(page="h
 """
 
 
+def has_answered_early(cluster: RunningCluster) -> bool:
+    return any(cluster.ask(name, "node_status")["early_answers"] for name in cluster.nodes)
+
+
 def test_a_rolling_upgrade(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     earlier, visits = release_source(LAST_RELEASE, tmp_path), count(1)
     monkeypatch.setattr(node_process, "PACKAGE_ROOT", earlier)
@@ -80,6 +84,8 @@ def test_a_rolling_upgrade(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> N
                 for name in cluster.nodes:
                     restart(cluster, name, root)
                 visit()
+                if root == OURS:
+                    await_true(lambda: has_answered_early(cluster), "the upgraded cluster gives no early answers")
             result = writers["ours"].end()
         assert result["counted"] and not result["errors"]
         assert await_found(lambda: len(digests(cluster)) == 1 or None), "both releases apply the log alike"

@@ -3,6 +3,7 @@
 It prints ``ready``, works until its standard input ends, and prints the result as JSON. It imports only the package.
 """
 
+import inspect
 import json
 import sys
 import threading
@@ -17,14 +18,17 @@ from django_keyspace.protocol.security import make_security
 
 TIMEOUT_MS = 60_000
 PAUSE_S = 0.005
+EVICTABLE = 4
 
 
 def main() -> int:
     location, secret, key = sys.argv[1:]
     security = make_security(uses_tls=False, secret=secret)
-    engine = RemoteEngine(
-        parse_location(location).endpoints, timeout_ms=TIMEOUT_MS, leader_timeout_ms=TIMEOUT_MS, security=security
-    )
+    options = {"timeout_ms": TIMEOUT_MS, "leader_timeout_ms": TIMEOUT_MS, "security": security}
+    # It counts as a cache does, if its release knows early answers.
+    if "wants_early_answers" in inspect.signature(RemoteEngine).parameters:
+        options["wants_early_answers"] = True
+    engine = RemoteEngine(parse_location(location).endpoints, **options)
     stop, counted, errors = threading.Event(), 0, []
     end = threading.Thread(target=lambda: (sys.stdin.read(), stop.set()), daemon=True)
     end.start()
@@ -32,7 +36,7 @@ def main() -> int:
     while not stop.is_set():
         try:
             counted += 1
-            answer = engine.execute("incr", 0, key.encode(), 1, 0, None, 0)
+            answer = engine.execute("incr", 0, key.encode(), 1, 0, None, EVICTABLE)
             if answer != counted:
                 errors.append(f"count {counted} was answered {answer}")
             engine.execute("at", "dirty", 0, None, ("get", 0, key.encode()))

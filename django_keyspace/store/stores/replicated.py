@@ -32,6 +32,7 @@ from django_keyspace.store.replies import drop_excess, size_of
 from django_keyspace.store.stores.maintenance import SESSIONS_AT_A_TIME, SWEEP_RECORDS, ReplicatedMaintenance
 from django_keyspace.store.stores.writable import WritableStore
 from django_keyspace.store.tables import deduplication, expiry, forgotten, leftovers, pieces
+from django_keyspace.store.tables.forgotten import Forgotten
 from django_keyspace.store.tables.pages import LostPages
 from django_keyspace.store.tables.write_transaction import WriteContext
 from django_keyspace.store.writes.apply import apply
@@ -117,7 +118,7 @@ class ReplicatedStore(WritableStore):
     def _reset(self) -> None:
         super()._reset()
         self._applied_index = 0
-        self._forgotten = forgotten.Forgotten()
+        self._forgotten = Forgotten()
         self._sessions_due_ms = 0
         self._lost_pages = LostPages()
         self._maintenance = ReplicatedMaintenance(self)
@@ -137,7 +138,7 @@ class ReplicatedStore(WritableStore):
         return self._floor_ms
 
     @property
-    def forgotten(self) -> forgotten.Forgotten:
+    def forgotten(self) -> Forgotten:
         """How often, and when last, the applied entries have emptied the cache."""
         if self.handle.environment is None:
             self._opened()

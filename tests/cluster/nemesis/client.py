@@ -15,12 +15,14 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from django_keyspace.store.records.record import Flag
 from tests.sim.history import History, now_us
 
 LEVELS = ("safe", "session", "dirty")
 EPOCH_US = 1_500_000
 """How long the workers keep the same keys. The checker's search slows down with more calls per key."""
 PAUSE_S = 0.02
+EVICTABLE = int(Flag.EVICTABLE)
 
 
 @dataclass(frozen=True)
@@ -118,10 +120,12 @@ class Workload:
 
     def _count(self) -> Wish:
         delta = self._random.choice((1, 10, 100, -1))
-        return Wish(None, "incr", (0, self._key("c").encode(), delta, 0, None, 0))
+        return Wish(None, "incr", (0, self._key("c").encode(), delta, 0, None, EVICTABLE))
 
     def _total(self) -> Wish:
-        return Wish(None, "incr", (0, b"total:%d" % self._random.randrange(2), self._random.choice((1, 5)), 0, None, 0))
+        number = self._random.randrange(2)
+        flags = EVICTABLE if number else 0  # so that one total gets early answers, and the other none
+        return Wish(None, "incr", (0, b"total:%d" % number, self._random.choice((1, 5)), 0, None, flags))
 
     def _append(self) -> Wish:
         return Wish(None, "append", (0, self._key("a").encode(), self._record(), None))
@@ -171,7 +175,7 @@ class Workload:
 
 
 def configure(orders: Orders) -> Any:
-    """Set Django up, with one cache per level, and return the engine that they share."""
+    """Set Django up, with one cache per level, and return the engine of the one with safe reads."""
     from django.conf import settings
 
     import django_keyspace.client.remote as transport
@@ -200,7 +204,9 @@ def configure(orders: Orders) -> Any:
     }
     settings.configure(SECRET_KEY="only for this test", CACHES=caches, USE_TZ=True)
     security = make_security(uses_tls=False, **secret)
-    return transport.remote_engine(orders.location, **times, security=security, waits_for_restart=True)
+    return transport.remote_engine(
+        orders.location, **times, security=security, waits_for_restart=True, wants_early_answers=True
+    )
 
 
 def plain_key(key: str, prefix: str, version: int) -> str:

@@ -162,6 +162,7 @@ def test_rule_67_a_read_by_key_sees_the_answered_writes_only(site: Site) -> None
 
 
 def test_rule_67_a_read_that_runs_late_sees_the_writes_that_were_answered_meanwhile(site: Site) -> None:
+    site.leader.write(cache(b"page", b"old"))
     view = site.view(GET)
     site.write(cache(b"page", b"new"))
     assert payload(view.read(*GET)) == b"new"
