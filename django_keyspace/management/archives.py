@@ -12,12 +12,12 @@ from typing import Any, Final
 from django.core.management.base import CommandError
 
 from django_keyspace.management.base import KeyspaceCommand, Options
+from django_keyspace.management.own_store import own_target_from
 from django_keyspace.store import clock
 from django_keyspace.tools.archive.follower import Follower
 from django_keyspace.tools.archive.restoring import Timeline, backup_of
 from django_keyspace.tools.output.progress import Progress
 from django_keyspace.tools.output.tables import counted, duration, plain
-from django_keyspace.tools.targets import target_from
 
 KEEP_DAYS_DEFAULT: Final = 7
 _DAY_MS: Final = 86_400_000
@@ -46,7 +46,7 @@ def follow(command: KeyspaceCommand, options: Options) -> None:
             command.stderr.write(plain(sentence), command.style.WARNING)
 
     keep_ms = round(keep_days * _DAY_MS)
-    open_target = partial(target_from, options)
+    open_target = partial(own_target_from, options)
     follower = Follower(open_target, options["to"], keep_ms, member=options["node"], inform=inform, warn=warn)
     with _stopping_on_signals(follower):
         follower.run()

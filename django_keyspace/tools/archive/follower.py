@@ -19,6 +19,7 @@ from django_keyspace.exceptions import (
     KeyspaceError,
     NotSupported,
     UnknownOperation,
+    WrongStore,
 )
 from django_keyspace.store.files.file_ownership import make_folders
 from django_keyspace.store.stores.mirror import ScratchFailed
@@ -35,7 +36,7 @@ ROUND_S = 1.0
 """It is not Final, because tests lower it."""
 _RELOAD_PAUSE_ROUNDS: Final = 10
 _LOCK_FILE: Final = ".follower.lock"
-_SETUP_ERRORS: Final = (ConfigurationError, AuthenticationFailed, NotSupported, ForeignStore, CommandError)
+_SETUP_ERRORS: Final = (ConfigurationError, AuthenticationFailed, NotSupported, ForeignStore, WrongStore, CommandError)
 """Before the first round, these end the follower. Afterwards, an operator may be at work, so it waits."""
 
 

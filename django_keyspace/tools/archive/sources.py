@@ -1,5 +1,6 @@
 """Reads the changes of a folder, a node or a cluster, one stream at a time."""
 
+import os
 from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Final, Protocol
@@ -10,9 +11,10 @@ from django_keyspace._platform.freeze_guard import FreezeGuard
 from django_keyspace.exceptions import StorageError
 from django_keyspace.operations import safe_read
 from django_keyspace.store import Store
+from django_keyspace.store.files.folder import DATA_FILE
 from django_keyspace.store.reads.lasting_rows import Range
 from django_keyspace.store.stores.changes import StoreChanges, StoreState
-from django_keyspace.tools.targets import Target, require_store
+from django_keyspace.tools.targets import Target
 from django_keyspace.tools.transfer.backup import NodeSource, ask, read_chunks, source_of
 
 FROZEN_S = 10
@@ -70,8 +72,11 @@ class _FolderChanges:
         # While a read transaction is open, each write of the site lengthens the file.
         with self._guard.armed():
             self._store.reopen_if_replaced()
-            if not self._store.is_open:
-                require_store(self._store.path)  # opening would create an empty one
+            # Opening would create an empty store.
+            if not self._store.is_open and not os.path.exists(self._store.folder.file(DATA_FILE)):
+                raise StorageError(
+                    f"There is no store in {self.name} any more. Check the volume, or restore the archive."
+                )
             with StoreChanges(self._store, opening, after, start) as changes:
                 if changes.facts is None:
                     raise StorageError(f"The store {self.name} needed exclusive access.")

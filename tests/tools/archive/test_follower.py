@@ -14,7 +14,8 @@ import pytest
 
 from django_keyspace.client.embedded import EmbeddedEngine, Engine
 from django_keyspace.client.remote import remote_engine
-from django_keyspace.exceptions import KeyspaceError
+from django_keyspace.exceptions import KeyspaceError, WrongStore
+from django_keyspace.management import archives
 from django_keyspace.node.process import RunningNode, free_ports
 from django_keyspace.store import Store, clock
 from django_keyspace.store.records.record import HEADER_BYTES
@@ -22,6 +23,7 @@ from django_keyspace.testing import running_cluster
 from django_keyspace.testing.cluster import ask_node
 from django_keyspace.tools.archive.files import Point, open_file
 from django_keyspace.tools.archive.history import Archive
+from django_keyspace.tools.targets import Target, target_from
 from tests.management.conftest import run
 from tests.node.etcd.conftest import one_server as one_server
 from tests.support.waiting import await_condition
@@ -79,6 +81,22 @@ def test_one_follower_at_a_time_and_a_last_round(store: Store, archive: Path, st
     follower.terminate()
     assert follower.wait(PATIENCE_S) == 0
     assert restored_rows(archive) == lasting_rows(store) != {}
+
+
+def test_a_store_that_the_site_refuses_is_not_followed(
+    store: Store, archive: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    checks = []
+
+    def refuse_before_the_whole_pass(options: dict[str, object]) -> Target:
+        checks.append(options)
+        if len(checks) > 2:
+            raise WrongStore("The alias has lost its store.")
+        return target_from(options)
+
+    monkeypatch.setattr(archives, "own_target_from", refuse_before_the_whole_pass)
+    assert "has lost its store" in run("keyspace_backup", "--location", store.path, "--follow", "--to", archive).error
+    assert last_point(archive) is None
 
 
 FULL_DISK = """
