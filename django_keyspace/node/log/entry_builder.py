@@ -29,7 +29,7 @@ from django_keyspace.node.log.proposals import PACKING, Group, Proposals
 from django_keyspace.node.log.script_barrier import ScriptBarrier
 from django_keyspace.node.log.write_queue import Proposal, bytes_of, calls_of
 from django_keyspace.node.raft import Way
-from django_keyspace.node.state.entries import ENTRY_VERSION_BASE, pack_calls, version_needed
+from django_keyspace.node.state.entries import CLIENTS_VERSION, ENTRY_VERSION_BASE, pack_calls, version_needed
 from django_keyspace.operations import Call, expands, is_retry
 from django_keyspace.protocol.arriving import LONG_BYTES
 from django_keyspace.store.stores.draft import Draft
@@ -244,7 +244,9 @@ class EntryBuilder:
         # _version is the highest that this node has chosen so far. It can rise only if all members read a higher one.
         if self._version < readers.version:
             # Start from the version that earlier leaders have used.
-            version = max([self._driver.logged_version(), *map(version_needed, calls)])
+            version = self._driver.logged_version()
+            if self._version < CLIENTS_VERSION:  # Fast path: otherwise no call can need more
+                version = max([version, *map(version_needed, calls)])
             if version > self._version:
                 self._version = version
                 logger.info(

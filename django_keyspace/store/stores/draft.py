@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple, Never
 
 from django_keyspace.exceptions import KeyspaceError, TooStale
-from django_keyspace.operations import MODELS_BASE, Call
+from django_keyspace.operations import MODELS_BASE, Call, unwrap_once
 from django_keyspace.store.environment.environment import META_OVERLAY, Environment
 from django_keyspace.store.records.record import FLAGS_AT, Flag
 from django_keyspace.store.stores.replicated import ReplicatedStore
@@ -98,8 +98,12 @@ class Draft:
 
         An entry also counts as ordinary if the store would have to measure its fill, and perhaps evict, before it.
         """
+        entry = None
         try:
-            entry = store.read_transaction("draft", partial(self._try, store, log_ms, calls, version))
+            if self._context is not None and len(calls) == 1:
+                entry = self._try_counter(self._context, store, log_ms, calls, version)
+            if entry is None:
+                entry = store.read_transaction("draft", partial(self._try_above_store, store, log_ms, calls, version))
         except _NotLight, KeyspaceError:
             return None
         self.entries.append(entry)
@@ -108,7 +112,19 @@ class Draft:
         self.written_bytes += entry.written_bytes
         return entry
 
-    def _try(
+    def _try_counter(
+        self, context: WriteContext, store: ReplicatedStore, log_ms: int, calls: Sequence[Call], version: int
+    ) -> DraftedEntry | None:
+        """Fast path: the draft usually has a busy counter and its session, which saves a transaction. Otherwise, return None."""
+        write = unwrap_once(calls[0])
+        if write[0] != "incr" or (write[1], write[2]) not in self._rows:
+            return None
+        try:
+            return self._run(context, _NO_STORE, store, _Entry(context.revision + 1, log_ms, calls, version))
+        except _NotLight:
+            return None
+
+    def _try_above_store(
         self,
         store: ReplicatedStore,
         log_ms: int,
@@ -119,12 +135,16 @@ class Draft:
     ) -> DraftedEntry:
         """Run an entry above a read transaction of the store. Raises :class:`_NotLight`."""
         stand_in = self._stand_in_for(environment)
-        # A failed trial may have changed the context and its sessions, so only a successful one passes it on.
         context = self._context or self._new_context(txn, environment, stand_in)
+        return self._run(context, txn, store, _Entry(context.revision + 1, log_ms, calls, version))
+
+    def _run(self, context: WriteContext, txn: Any, store: ReplicatedStore, entry: _Entry) -> DraftedEntry:
+        # A failed trial may have changed the context and its sessions, so only a successful one passes it on.
         self._context = None
+        stand_in: Any = context.environment
         trial = context.txn = _Trial(txn, stand_in, self._rows, self.databases)
         context.written_bytes = 0
-        results = store.apply_entry(context, _Entry(context.revision + 1, log_ms, calls, version))
+        results = store.apply_entry(context, entry)
         if self.written_bytes + context.written_bytes >= store.room_bytes:
             raise _NotLight
         self._context = context
@@ -237,6 +257,9 @@ class _OnlyLight:
 
     def __getattr__(self, name: str) -> Never:
         raise _NotLight(name)
+
+
+_NO_STORE: Final = _OnlyLight()
 
 
 class _Uncounted:

@@ -3,6 +3,7 @@
 from functools import partial
 from random import Random
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -166,6 +167,17 @@ def test_a_retry_gets_the_drafted_result(leader: Leader) -> None:
     leader.add(first)
     retry = leader.add((*first[:4], True, *first[5:]))
     assert retry is not None and retry.results == [1] and not retry.rows
+
+
+def test_a_drafted_counter_needs_the_store_only_for_another_session(leader: Leader) -> None:
+    write(leader.store, ("once", session_id(2), 1, 1, False, set_call(b"other"), None))
+    leader.write(INCR)
+    with mock.patch.object(leader.store, "read_transaction", wraps=leader.store.read_transaction) as transactions:
+        assert leader.write(INCR) and not transactions.called
+        assert leader.add(("once", session_id(2), 2, 2, False, INCR, None)) and transactions.called
+    assert [entry.results for entry in leader.draft.entries] == [[1], [2], [3]]
+    while leader.draft.entries:
+        leader.apply_first()
 
 
 def test_errors_are_results(leader: Leader) -> None:
