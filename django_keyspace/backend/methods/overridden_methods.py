@@ -16,6 +16,7 @@ from typing import Any, Final
 from asgiref.sync import sync_to_async
 from django.core.cache.backends.base import BaseCache
 
+from django_keyspace._utils.signatures import signature_of
 from django_keyspace.backend.direct_writes import allowing_direct_writes
 
 _KEY_MAKERS: Final = ("make_key", "validate_key", "make_and_validate_key")
@@ -79,7 +80,7 @@ def needs_location(bases: tuple[type, ...]) -> bool:
 
 def _accepts(function: Any, *arguments: str) -> bool:
     try:
-        inspect.signature(function).bind(*arguments)
+        signature_of(function).bind(*arguments)
     except TypeError:
         return False
     return True

@@ -2,12 +2,15 @@
 
 import asyncio
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import pytest
 from django.core.cache.backends.base import BaseCache
 
 from django_keyspace.backend import DjangoRedisCache, KeyspaceCache
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
 
 RedisCache = pytest.importorskip("django_redis.cache").RedisCache
 
@@ -36,6 +39,12 @@ class SkipsRedis(RedisCache):
         self.is_initialized = True
 
 
+class ImportsOnlyForTypes(BaseCache):
+    def __init__(self, params: Mapping[str, Any]) -> None:
+        super().__init__(params)
+        self.is_initialized = True
+
+
 @pytest.mark.parametrize(
     "bases",
     [
@@ -45,6 +54,7 @@ class SkipsRedis(RedisCache):
         (DjangoRedisCache, OnlyParams),
         (DjangoRedisCache, SuppliesLocation, RedisCache),
         (DjangoRedisCache, SkipsRedis),
+        (DjangoRedisCache, ImportsOnlyForTypes),
     ],
 )
 def test_every_base_is_initialized(store_folder: Path, bases: tuple[type, ...]) -> None:
