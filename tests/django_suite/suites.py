@@ -46,7 +46,7 @@ CLASSES: dict[str, dict[str, tuple[str, ...]]] = {
 MIXIN_SUITES: dict[str, str | None] = {"cache": None, "async": "async"}
 SUITES = ("cache", "async", "sessions", "middleware", "fragments")
 
-# At least so many tests must run, so that an empty run is no success (Django 5.2 has 63, 54, 210, 61 and 18).
+# At least so many tests must run, so that an empty run is no success.
 MIN_TESTS = {"cache": 60, "async": 52, "sessions": 205, "middleware": 58, "fragments": 17}
 
 # Tests of the classes above that can't apply to our backend, with the reason: "Class.test_name" -> why.

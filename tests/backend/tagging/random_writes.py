@@ -81,8 +81,8 @@ class Shop:
         model("Stock", item=models.ForeignKey(item, models.CASCADE), store=models.ForeignKey(store, models.CASCADE))
         model("Book", item, pages=models.IntegerField(default=0))
         model("Offer", item, proxy=True)
-        model("Box", shelf=models.ForeignKey(shelf, getattr(models, "DB_CASCADE", models.CASCADE)))
-        model("Sign", shelf=models.ForeignKey(shelf, getattr(models, "DB_SET_NULL", models.SET_NULL), null=True))
+        model("Box", shelf=models.ForeignKey(shelf, models.DB_CASCADE))
+        model("Sign", shelf=models.ForeignKey(shelf, models.DB_SET_NULL, null=True))
         self.Link, self.Pair = item.topics.through, item.similar.through
         self.models = [each for each in apps.get_app_config("django_keyspace").get_models() if not each._meta.proxy]
         with connection.schema_editor() as editor:
