@@ -64,6 +64,17 @@ def prefer_the_draft(original: Any) -> Any:
     return read
 
 
+def show_only_the_held(original: Any) -> Any:
+    def remove_first(draft: Any) -> Any:
+        held_rows = dict(draft._answered_rows)
+        entry = original(draft)
+        if draft._removed_entries:  # the rows were not collected
+            draft._answered_rows = held_rows
+        return entry
+
+    return remove_first
+
+
 def pass_the_view_on(original: Any) -> Any:
     return lambda reads, _, ready, view: ready(view)
 
@@ -138,6 +149,13 @@ TABLE = [
         f"{DRAFT}.Draft.read",
         prefer_the_draft,
         of_draft("rule_67_a_store_that_has_passed_the_draft_wins"),
+    ),
+    RuntimeMutation(
+        "held-row-above-an-applied-one",
+        "An answered entry's row hides that of a later entry, which was applied before all voters held it (rule 67).",
+        f"{DRAFT}.Draft.remove_first",
+        show_only_the_held,
+        of_draft("rule_67_an_answered_entry_never_hides_a_later_applied_one"),
     ),
     RuntimeMutation(
         "view-without-an-empty-draft",

@@ -184,6 +184,8 @@ class Draft:
         entry = self.entries.popleft()
         if self._unanswered and self._unanswered[0] is entry:
             self._unanswered.popleft()
+            # It was committed before all voters held it. The rows of earlier entries must not hide it from reads.
+            self._answered_rows.update(entry.rows)
         self.written_bytes -= entry.written_bytes
         self.is_ahead = self.answered_index > entry.index
         # Its rows may stay for now. They equal the store's until an ordinary entry follows, which empties the draft.

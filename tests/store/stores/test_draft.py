@@ -216,6 +216,39 @@ def test_rule_67_reads_see_only_the_answered_entries(leader: Leader) -> None:
     assert leader.read(b"first") == (None, 3) and not leader.draft.is_ahead
 
 
+def test_rule_67_an_answered_entry_never_hides_a_later_applied_one(leader: Leader) -> None:
+    leader.write(set_call(b"first", b"held"))
+    leader.answer_all()
+    leader.write(set_call(b"first", b"committed"))
+    for _ in range(4):
+        leader.write(INCR)
+    # A voter is slow, so the others commit the second write before it holds that one. Then it catches up.
+    leader.apply_first()
+    leader.apply_first()
+    leader.answer_all()
+    assert leader.read(b"first") == (b"committed", 7)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_rule_67_reads_see_the_last_entry_that_was_answered_or_applied(leader: Leader, seed: int) -> None:
+    random = Random(seed)
+    draft = leader.draft
+    keys = b"a", b"b", b"c"
+    states: dict[int, dict[bytes, bytes]] = {1: {}}  # by index
+    for _ in range(300):
+        for _ in range(random.randrange(4)):
+            key, value = random.choice(keys), b"%d" % leader.sequence
+            entry = leader.write(set_call(key, value))
+            assert entry is not None
+            states[entry.index] = states[entry.index - 1] | {key: value}
+        while draft.entries and random.random() < 0.6:
+            leader.apply_first()
+        while random.random() < 0.5:
+            draft.answer_next(2**62)
+        index = max(draft.answered_index, leader.store.applied_index)
+        assert [leader.read(key) for key in keys] == [(states[index].get(key), index) for key in keys]
+
+
 def test_rule_67_a_store_that_has_passed_the_draft_wins(leader: Leader) -> None:
     entry = leader.write(set_call(b"first", b"drafted"))
     assert entry is not None
