@@ -5,12 +5,14 @@ The *fill* is the share of the store's limit that non-evictable data takes. Wait
 
 import contextlib
 import logging
+from collections import deque
 from typing import Final
 
 from django_keyspace._platform import steady_s
 from django_keyspace._utils.rate_limited_log import RateLimitedLog
 from django_keyspace.client.embedded import EmbeddedEngine
 from django_keyspace.exceptions import KeyspaceError
+from django_keyspace.operations.node_status import StoreSummary
 from django_keyspace.store.stats.headroom import headroom
 from django_keyspace.task_backend.errors import without_tracebacks
 from django_keyspace.task_backend.index import TaskIndex, read_existing
@@ -28,6 +30,8 @@ _ALL_RESULTS_FILL: Final = 0.95
 _FULL_FILL: Final = 0.99
 _RECENT_US: Final = microseconds(60)
 """A page may still be polling for a result of this age."""
+_LIMIT_AGE_MAX_S: Final = 30.0
+"""A node lowers its limit when its disk fills up."""
 _TASKS_PER_STEP: Final = 32
 _STEPS_PER_TURN: Final = 20
 """A worker that is stopped waits for the end of a turn."""
@@ -43,21 +47,50 @@ class Fill:
 
     def __init__(self, room: Room) -> None:
         self._room = room
-        self._engine = room.storage.alias_state.safe_engine
+        self._alias_state = room.storage.alias_state
+        self._endpoints = deque(self._alias_state.endpoints)
+        self._limit_bytes = 0
+        self._limit_expires_s = float("-inf")
         self._share = 0.0
         self._measured_s = float("-inf")
 
     def measure(self) -> float:
         """Return the fill. The reserve counts even while it is lent, or a small store that is full would seem to have room."""
-        if isinstance(self._engine, EmbeddedEngine):
-            status = headroom(self._engine.store)
-        else:
-            status = self._engine.execute("status")
+        engine = self._alias_state.safe_engine
+        status = headroom(engine.store) if isinstance(engine, EmbeddedEngine) else self._headroom_of_nodes()
         kept_bytes = status.get("kept_bytes", 0) + self._room.lent_bytes()
         limit_bytes = status.get("limit_bytes")
         self._share = kept_bytes / limit_bytes if limit_bytes else 0.0
         self._measured_s = steady_s()
         return self._share
+
+    def _headroom_of_nodes(self) -> StoreSummary:
+        """Return the figures of the first node that has them. Only an admin request gives these, on a new connection."""
+        from django_keyspace.client.remote import ask_node
+
+        alias_state = self._alias_state
+        if steady_s() < self._limit_expires_s:
+            # Fast path: while all data fits well, it does not matter how much of it is evictable.
+            used_bytes = alias_state.safe_engine.execute("status")["used_bytes"]
+            if used_bytes <= _AMPLE_FILL * self._limit_bytes:
+                return {"kept_bytes": used_bytes, "limit_bytes": self._limit_bytes}
+        config = alias_state.config
+        failure = None
+        for endpoint in list(self._endpoints):
+            try:
+                reply = ask_node(endpoint, config.security, "node_status", timeout_ms=config.timeout_ms)
+            except KeyspaceError as error:
+                failure = error
+                self._endpoints.rotate(-1)  # so that the next measurement does not wait for this node
+                continue
+            summary: StoreSummary | None = reply["store"]
+            if summary:  # None while a snapshot replaces the store
+                self._limit_bytes = summary.get("limit_bytes", 0)
+                self._limit_expires_s = steady_s() + _LIMIT_AGE_MAX_S
+                return summary
+        if failure is not None:
+            raise failure
+        return {}
 
     def fitted(self, outcome: Outcome, task: StoredTask) -> Outcome:
         """Return as much of a failed attempt's outcome as there is room for. In an outage, the last measurement counts."""

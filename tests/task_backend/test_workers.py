@@ -12,7 +12,7 @@ from django_keyspace.testing import running_cluster, running_node
 from tests.contract.engines import _running_fleet
 from tests.support.waiting import await_condition, has_ended
 from tests.task_backend.conftest import Site, status_of
-from tests.task_backend.stepping import stored_tasks
+from tests.task_backend.stepping import new_upkeep, stored_tasks
 
 pytestmark = pytest.mark.slow
 
@@ -137,3 +137,4 @@ def test_each_task_runs_once_through_a_failover(site: Site, shop: Any, log: str)
         leader.kill()
         await_condition(lambda: stored_tasks().filter(status="SUCCESSFUL").count() >= 100)
         assert sorted(site.notes()) == sorted(f"{kind}{number}" for kind in ("", "after-") for number in range(50))
+        assert 0 < new_upkeep()._history._fill.measure() < 0.5, "the remaining nodes tell how full the store is"
