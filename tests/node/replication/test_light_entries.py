@@ -3,16 +3,20 @@
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
 from django_keyspace.exceptions import LeadershipLost, SessionExpired, TooStale
+from django_keyspace.management.commands.keyspace_status import early_answer_lines
+from django_keyspace.node.server.monitoring.metrics import GAUGES, Metrics
 from django_keyspace.node.state.entries import ENTRY_VERSION, version_of_entry
 from django_keyspace.operations import MODELS_BASE, Call
 from django_keyspace.operations.early_answers import EarlyCall, marked_if_light, may_read_any
 from django_keyspace.operations.leases import WAIT_MS
 from django_keyspace.protocol.frames import LEASE_EXTRA
 from django_keyspace.store.writes import apply
+from django_keyspace.tools.cluster.diagnosis import Answer, Answers
 from tests.node.replicas import TICK_MS, Cluster, Node, entries_of, once, payload, put, session_of
 from tests.store.helpers import EVICTABLE
 
@@ -284,6 +288,24 @@ def test_rule_80_a_power_cut_empties_the_cache_and_stops_a_delayed_write(
     assert caplog.text.count("The cache was emptied") == 3
     assert {node.runtime.describe((), {})["cache_emptied"] for node in site.cluster} == {1}
     assert version_of_entry(entries_of(leader)[-1]) == 6, "an older release would not know the closed session"
+
+
+def test_operators_learn_of_an_emptied_cache(site: Site) -> None:
+    site.write(cache(b"page"))
+    for node in site.cluster:
+        node.end(power_cut=True)
+    for node in site.cluster:
+        node.start()
+    announce_versions(site.cluster)
+    leader = site.cluster.leader()
+    site.cluster.run(2_000)
+    status: Any = leader.runtime.describe((), {})
+    metrics = Metrics().text(dict.fromkeys(GAUGES, 0), {}, {}, status)
+    assert "keyspace_cluster_cache_emptied_total 1\n" in metrics
+    assert f"keyspace_cluster_cache_emptied_timestamp_seconds {status['cache_emptied_ms'] / 1000}\n" in metrics
+    assert 2_000 <= status["log_ms"] - status["cache_emptied_ms"] < 30_000, "the alert compares these two"
+    _, sentence = early_answer_lines(Answers([Answer(mock.Mock(), status)]))
+    assert sentence.startswith("A power cut last emptied the cache ")
 
 
 def test_the_status_says_why_there_are_no_early_answers(site: Site) -> None:
