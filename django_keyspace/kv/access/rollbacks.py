@@ -74,6 +74,18 @@ def refuse_broken_transaction() -> None:
             )
 
 
+def is_sql_transaction_broken() -> bool:
+    """Return whether an open SQL transaction of this thread can no longer commit. This may send a query.
+
+    The error that broke it must be raised. Otherwise Django rolls back in silence, and the caller reports a success.
+    """
+    for connection in open_transactions():
+        # Django marks the transaction after a failed write of a model. PostgreSQL also aborts it after any other failed query.
+        if connection.needs_rollback or (connection.connection is not None and not connection.is_usable()):
+            return True
+    return False
+
+
 @contextmanager
 def without_rollback_warning() -> Iterator[None]:
     """Exempt a block's writes from :func:`warn_on_rollback`, because the caller undoes them by itself."""

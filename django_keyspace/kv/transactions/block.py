@@ -23,9 +23,8 @@ from django_keyspace.backend.direct_writes import (
     require_inherited_commit,
 )
 from django_keyspace.backend.sync_async.shielding import call_in_thread, run_to_completion
-from django_keyspace.backend.tagging.transactions import open_transactions
 from django_keyspace.exceptions import InvalidArgument, NotSupported, TransportError, UnknownOutcome
-from django_keyspace.kv.access.rollbacks import refuse_broken_transaction, warn_on_rollback
+from django_keyspace.kv.access.rollbacks import is_sql_transaction_broken, refuse_broken_transaction, warn_on_rollback
 from django_keyspace.kv.access.transaction import Transaction, open_transaction
 from django_keyspace.kv.errors import CheckViolation, Conflict, ConstraintViolation, DuplicateValue
 from django_keyspace.kv.transactions.commit import Commit
@@ -170,12 +169,14 @@ class _Outermost:
             warn_on_rollback(storage.meta.label)
 
     def _run_callbacks(self) -> None:
-        try:
-            for callback in self.transaction.callbacks:
+        for callback in self.transaction.callbacks:
+            try:
                 callback()
-        except Exception as error:
-            error.add_note(_COMMITTED_NOTE)
-            raise
+            except Exception as error:
+                error.add_note(_COMMITTED_NOTE)
+                if not isinstance(callback, _RobustCallback):
+                    raise
+                self._breaking_errors.append(error)
 
     @contextmanager
     def _logging_errors(self) -> Iterator[None]:
@@ -190,14 +191,13 @@ class _Outermost:
             self._interrupts.append(error)
             return
         logger.error(_ERROR_AFTER_COMMIT, exc_info=error)
-        # Django would roll such a transaction back in silence, and the caller would report a success.
-        if any(map(_is_broken, open_transactions())):
+        if is_sql_transaction_broken():
             error.add_note(_COMMITTED_NOTE)
             self._breaking_errors.append(error)
 
     @contextmanager
     def _raising_after_callbacks(self) -> Iterator[None]:
-        """Raise a receiver's interrupt, such as Celery's soft time limit, or its error that has broken an SQL transaction.
+        """Raise a receiver's interrupt, such as Celery's soft time limit, or an error that has broken an SQL transaction.
 
         The invalidations and callbacks run first.
         """
@@ -209,12 +209,6 @@ class _Outermost:
             raise
         if errors := self._interrupts or self._breaking_errors:
             raise errors[0]
-
-
-def _is_broken(connection: Any) -> bool:
-    """Return whether a connection's open SQL transaction can no longer commit. This may send a query."""
-    # Django marks the transaction after a failed write of a model. PostgreSQL also aborts it after any other failed query.
-    return bool(connection.needs_rollback or (connection.connection is not None and not connection.is_usable()))
 
 
 class _Inner:
@@ -395,7 +389,8 @@ def on_commit(func: Callable[[], object], using: str | None = None, robust: bool
     Arguments:
         func: a sync function without arguments. After ``async with``, it runs in a thread.
         using: wait only for a block of this alias.
-        robust: log the function's error instead of raising it, so that later functions still run.
+        robust: log the function's error instead of raising it, so that later functions still run. An error that has broken
+            an open SQL transaction is also raised, after them.
 
     Example:
         sent = []
@@ -408,7 +403,7 @@ def on_commit(func: Callable[[], object], using: str | None = None, robust: bool
         raise InvalidArgument(
             f"on_commit() takes a sync function, not {shown(func, 80)}. Wrap an async one in async_to_sync()."
         )
-    callback = functools.partial(_call_and_log, func) if robust else func
+    callback = _RobustCallback(func) if robust else func
     transaction = open_transaction()
     if transaction is None:
         after_inherited_commit(callback)
@@ -418,8 +413,16 @@ def on_commit(func: Callable[[], object], using: str | None = None, robust: bool
         transaction.on_commit(callback)
 
 
-def _call_and_log(function: Callable[[], object]) -> None:
-    try:
-        function()
-    except Exception:
-        logger.exception("%r has failed in kv.on_commit().", function)
+class _RobustCallback:
+    """Logs the error of a function, and raises it only if it has broken an SQL transaction."""
+
+    def __init__(self, function: Callable[[], object]) -> None:
+        self._function = function
+
+    def __call__(self) -> None:
+        try:
+            self._function()
+        except Exception:
+            logger.exception("%r has failed in kv.on_commit().", self._function)
+            if is_sql_transaction_broken():
+                raise

@@ -85,3 +85,29 @@ def test_any_other_error_spares_the_transaction(sale: Any, receiver: Any, caplog
         sale([])
     assert (tickets.count(), has_invoice()) == (2, True)
     assert caplog.text.count("whose writes stay") == 2
+
+
+@pytest.mark.parametrize("block", [kv.atomic, contextlib.nullcontext], ids=["in a block", "at once"])
+def test_a_robust_callback_that_breaks_the_transaction_raises(block: Any) -> None:
+    with pytest.raises(IntegrityError), transaction.atomic(), block():
+        add_invoice()
+        kv.on_commit(add_invoice, robust=True)
+
+
+def test_later_callbacks_still_run_after_it() -> None:
+    callbacks: list[str] = []
+    with pytest.raises(IntegrityError) as raised, transaction.atomic(), kv.atomic():
+        add_invoice()
+        kv.on_commit(add_invoice, robust=True)
+        sell(callbacks)
+    assert raised.value.__notes__ == ["The kv.atomic() block was committed before this error."]
+    assert (tickets.count(), callbacks) == (2, ["called"])
+
+
+@pytest.mark.parametrize("callback", [send_mail, add_invoice_in_savepoint])
+def test_any_other_error_of_a_robust_callback_is_only_logged(callback: Any, caplog: pytest.LogCaptureFixture) -> None:
+    with transaction.atomic(), kv.atomic():
+        add_invoice()
+        kv.on_commit(callback, robust=True)
+    assert has_invoice()
+    assert caplog.text.count("has failed in kv.on_commit()") == 1
