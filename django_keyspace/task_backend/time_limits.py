@@ -4,6 +4,8 @@ A function gets an exception from an alarm, and a coroutine is cancelled. Neithe
 ignores them. So in a supervised process, a watchdog ends the whole process a third of a lease later.
 """
 
+from __future__ import annotations
+
 import asyncio
 import contextlib
 import threading

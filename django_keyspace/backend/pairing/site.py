@@ -7,6 +7,7 @@ from django.conf import settings
 from django.core.cache import caches
 from django.core.exceptions import ImproperlyConfigured
 
+from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace._utils.redirects import sandboxes
 from django_keyspace.backend.config.options import Config
 from django_keyspace.backend.pairing.sql_table import SqlTable, digest_of
@@ -48,7 +49,9 @@ def _alias_of(config: Config) -> str | None:
         try:
             # Only the cache object knows the settings that a subclass supplies.
             alias_state = getattr(caches[alias], "_alias_state", None)
-        except Exception:  # the alias's own users get this error
+        except Exception as error:
+            # Another alias's faulty settings must not stop this one. Its own users get the error.
+            reraise_interrupt(error)
             continue
         if alias_state is not None and alias_state.config == config:
             return alias

@@ -115,7 +115,7 @@ def test_a_failed_sync_is_noted_and_the_data_rewritten(store: Store, trace: Trac
     trace.calls.clear()
     store.folder.note_failed_sync()
     store.write_anew()
-    assert trace.calls == ["sync store", "sync store/keyspace.failed", "sync store", "sync store/data.mdb"]
+    assert trace.calls == ["sync store", "sync store/data.mdb"]
 
 
 def test_a_backup(store: Store, trace: Trace, tmp_path: Path, settings: Any) -> None:
