@@ -106,7 +106,7 @@ class StoredSchedule(Model):
     """When a schedule of the settings last fired, or else when a worker first saw its expression.
 
     Attributes:
-        cron: the expression with its time zone, which 0.20.0 leaves out. It is empty once the settings lack the schedule.
+        cron: the expression with its time zone, which 0.20.0 leaves out. A suffix marks a removed schedule.
     """
 
     backend: Any = models.TextField()

@@ -2,6 +2,7 @@
 
 import contextlib
 from collections.abc import Sequence
+from typing import Final
 
 from django.utils import timezone
 
@@ -9,6 +10,11 @@ from django_keyspace import kv
 from django_keyspace.task_backend.cron import Schedule, next_moment_s
 from django_keyspace.task_backend.models import StoredSchedule, now_us
 from django_keyspace.task_backend.options import Options
+
+_REMOVED: Final = " (removed)"
+"""Ends the stored definition of a schedule that some worker's settings lack."""
+_RESTART_MAX_S: Final = 3600
+"""For so long, such a schedule still makes up for a moment. Its own workers may only be restarting, beside others."""
 
 
 class Scheduler:
@@ -46,11 +52,7 @@ class Scheduler:
         key = {"backend": self._options.backend, "name": schedule.name}
         stored = StoredSchedule.objects.using(self._options.alias).filter(**key).first()
         moment_us = now_us()
-        # A schedule that has changed or returned has missed nothing. Only a worker's first look counts, or the old and
-        # the new workers of a deploy would keep resetting each other's schedule.
-        same_definitions = (self.definition, schedule.cron)  # 0.20.0 stores no time zone
-        has_changed = not self.has_looked and stored is not None and stored.cron not in same_definitions
-        if stored is not None and not has_changed:
+        if stored is not None and not self._starts_anew(stored, moment_us / 1_000_000):
             due_s = next_moment_s(schedule.cron, stored.fired_us / 1_000_000)
             if due_s > moment_us / 1_000_000:
                 return due_s
@@ -60,6 +62,17 @@ class Scheduler:
         stored.fired_us = moment_us
         stored.save(using=self._options.alias)
         return next_moment_s(schedule.cron, moment_us / 1_000_000)
+
+    def _starts_anew(self, stored: StoredSchedule, now_s: float) -> bool:
+        """Return whether the schedule has changed or returned, and so has missed nothing."""
+        # Only a worker's first look counts, or the old and the new workers of a deploy would keep resetting each other.
+        if self.has_looked:
+            return False
+        cron = self._schedule.cron
+        if stored.cron.removesuffix(_REMOVED) not in (self.definition, cron):  # 0.20.0 stores no time zone
+            return True
+        overdue_s = now_s - next_moment_s(cron, stored.fired_us / 1_000_000)
+        return stored.cron.endswith(_REMOVED) and overdue_s > _RESTART_MAX_S
 
 
 def store_definitions(options: Options, schedulers: Sequence[Scheduler]) -> None:
@@ -74,6 +87,6 @@ def store_definitions(options: Options, schedulers: Sequence[Scheduler]) -> None
         scheduler = schedulers_by_name.get(stored.name)
         if scheduler is not None and not scheduler.has_looked:
             continue
-        definition = "" if scheduler is None else scheduler.definition
+        definition = stored.cron.removesuffix(_REMOVED) + _REMOVED if scheduler is None else scheduler.definition
         if stored.cron != definition:
             stored_schedules.filter(name=stored.name).update(cron=definition)

@@ -84,6 +84,18 @@ def test_a_schedule_that_returns_waits_for_its_moment(site: Site, clock: Clock) 
     assert fired(returned) == 1
 
 
+@pytest.mark.parametrize(("cron", "expected"), [("@hourly", 1), ("59 * * * *", 0)])
+def test_a_restart_beside_a_worker_without_schedules_loses_no_moment(
+    site: Site, clock: Clock, cron: str, expected: int
+) -> None:
+    upkeep_with(site, "@hourly")
+    clock(3590)
+    start_without_schedules(site)
+    start_without_schedules(site)
+    clock(20)
+    assert fired(upkeep_with(site, cron)) == expected
+
+
 def test_a_worker_with_older_settings_does_not_reset_a_schedule_for_good(site: Site, clock: Clock) -> None:
     running = upkeep_with(site, "@hourly")
     start_without_schedules(site)
