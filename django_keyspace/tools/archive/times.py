@@ -24,18 +24,22 @@ _UNITS_S: Final = frozendict(
 _AGO: Final = re.compile(r"(\d{1,9}(?:\.\d+)?|an?) ?([a-z]+) ago", re.IGNORECASE)
 _UNIX_TIME: Final = re.compile(r"@?(\d{10}(?:\.\d+)?)")
 _CLOCK: Final = re.compile(
-    r"""(?<![\d+-]) (?P<hour>\d{1,2}) : (?P<minute>\d\d) (?: : (?P<second>\d\d) (?: [.,] (?P<fraction>\d+) )? )?
+    r"""(?<![\d+-]) (?P<hour>\d{1,2})
+    (?: : (?P<minute>\d\d) (?: : (?P<second>\d\d) (?: [.,] (?P<fraction>\d+) )? )? | (?= \ ? [ap] \.? m \b ) )
     (?: \ ? (?P<half>[ap]) \.? m \b \.? )?
-    (?: \ ? (?P<zone> Z\b | UTC\b | GMT\b | [+-]\d\d(?::?\d\d)? | [a-z]+/[a-z_/-]+ ) )?""",
+    (?: \ ? (?P<zone> (?:UTC|GMT) [+-]\d\d?(?::?\d\d)? | Z\b | UTC\b | GMT\b | [+-]\d\d(?::?\d\d)? | [a-z]+/[a-z_/-]+ ) )?""",
     re.VERBOSE | re.IGNORECASE | re.ASCII,
 )
 _LOG_DATE_END: Final = re.compile(r"(?<=/\d{4}):")
 """The colon between the date and the time in a web server's log."""
+_DJANGO_WORDS: Final = frozendict({"noon": "12:00", "midnight": "00:00", "Sept.": "Sep"})
+"""What the admin and Django's templates print, and how it is usually written."""
 _DATE_FORMATS: Final = (
     *("%Y-%m-%d", "%Y/%m/%d", "%d.%m.%Y", "%d/%b/%Y"),
     *("%d %b %Y", "%d %B %Y", "%b %d %Y", "%B %d %Y"),
     *("%a %Y-%m-%d", "%a %d %b %Y", "%a %b %d %Y"),
 )
+_LEAP_YEAR: Final = 2000
 _DAYS_AGO: Final = frozendict(today=0, yesterday=1)
 _EXAMPLES: Final = 'Write it as "2027-01-09 14:05:30", "2027-01-09 14:05+01:00" or "10 minutes ago".'
 
@@ -89,6 +93,8 @@ def parse_time(text: str, zone: tzinfo | None, now_ms: int, first_ms: int, last_
     today, first_day, last_day = (_day_of(time_ms, zone) for time_ms in (now_ms, first_ms, last_ms))
     if day := _parse_day(day_text, today):
         return _unique_time_ms(text, datetime.combine(day, clock, zone))
+    if day_text and not _parse_day(f"{day_text} {_LEAP_YEAR}", today):
+        raise InvalidArgument(f"{shown(day_text, 80)} is not clear as a date or a time zone. {_EXAMPLES}")
     days = [first_day + timedelta(days=offset) for offset in range((last_day - first_day).days + 1)]
     if day_text:
         days = [day for day in days if _parse_day(f"{day_text} {day.year}", today) == day]
@@ -104,6 +110,8 @@ def parse_time(text: str, zone: tzinfo | None, now_ms: int, first_ms: int, last_
 def _split(text: str) -> tuple[str, time]:
     """Return the words around the time of day, and that time with its zone."""
     spaced_text = _LOG_DATE_END.sub(" ", text)
+    for word, usual_form in _DJANGO_WORDS.items():
+        spaced_text = re.sub(rf"\b{re.escape(word)}", usual_form, spaced_text)
     match = _CLOCK.search(spaced_text)
     if match is None:
         raise InvalidArgument(f"{shown(text, 80)} has no time of day. {_EXAMPLES}")
@@ -112,7 +120,9 @@ def _split(text: str) -> tuple[str, time]:
         hour = hour % 12 + (12 if match["half"].lower() == "p" else 0)
     microsecond = int((match["fraction"] or "").ljust(6, "0")[:6])
     try:
-        clock = time(hour, int(match["minute"]), int(match["second"] or 0), microsecond, _parse_zone(match["zone"]))
+        clock = time(
+            hour, int(match["minute"] or 0), int(match["second"] or 0), microsecond, _parse_zone(match["zone"])
+        )
     except (ValueError, LookupError, OSError) as error:
         raise InvalidArgument(f"{shown(text, 80)} is not a valid time. {_EXAMPLES}") from error
     before = re.sub(r"(?<=\d)[Tt_]$", "", spaced_text[: match.start()])
@@ -125,7 +135,12 @@ def _parse_zone(name: str | None) -> tzinfo | None:
         return None
     if name.upper() in ("Z", "UTC", "GMT"):
         return UTC
-    return ZoneInfo(name) if "/" in name else time.fromisoformat(f"00:00{name}").tzinfo
+    if "/" in name:
+        return ZoneInfo(name)
+    offset = name.upper().removeprefix("UTC").removeprefix("GMT")
+    sign, digits = offset[0], offset[1:].replace(":", "")
+    padding = "0" * (len(digits) % 2)  # as in UTC+1
+    return time.fromisoformat(f"00:00{sign}{padding}{digits}").tzinfo
 
 
 def _parse_day(text: str, today: date) -> date | None:

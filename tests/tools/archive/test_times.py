@@ -4,6 +4,7 @@ from datetime import datetime
 from zoneinfo import ZoneInfo
 
 import pytest
+from django.utils import dateformat
 
 from django_keyspace.exceptions import InvalidArgument
 from django_keyspace.tools.archive.times import format_time, parse_time
@@ -41,6 +42,7 @@ def parse(text: str) -> int:
             "Sat, 09 Jan 2027 13:05:00 GMT",
             "Sat 2027-01-09 14:05:00 CET",
         ),
+        *("2027-01-09 15:05 UTC+2", "Sat Jan 09 2027 08:05:00 GMT-0500", "2027-01-09 18:35 UTC+05:30"),
         *("14:05", "today 14:05", "10 minutes ago", "10m ago", "600 s ago", "@1799499900"),
     ],
 )
@@ -53,6 +55,7 @@ def test_forms_of_one_time(text: str) -> None:
     [
         ("yesterday 23:00", "2027-01-08 23:00+01:00"),
         ("23:00", "2027-01-08 23:00+01:00"),
+        ("yesterday 3pm", "2027-01-08 15:00+01:00"),
         ("12:30 am", "2027-01-09 00:30+01:00"),
         ("2027-01-09 14:05:01.2349", "2027-01-09 14:05:01.234+01:00"),
         ("2026-07-01 12:00", "2026-07-01 12:00+02:00"),
@@ -65,6 +68,13 @@ def test_other_times(text: str, expected: str) -> None:
     assert parse(text) == milliseconds(expected)
 
 
+@pytest.mark.parametrize("clock", ["00:00", "00:30", "09:00", "12:00", "14:00", "14:05"])
+def test_times_as_the_admin_shows_them(clock: str) -> None:
+    for month in range(1, 13):
+        moment = datetime.fromisoformat(f"2026-{month:02}-09 {clock}").replace(tzinfo=BERLIN)
+        assert parse(dateformat.format(moment, "N j, Y, P")) == moment.timestamp() * 1000
+
+
 @pytest.mark.parametrize(
     ("text", "words"),
     [
@@ -74,9 +84,12 @@ def test_other_times(text: str, expected: str) -> None:
         ("2027-01-09", "no time of day"),
         ("", "no time of day"),
         ("10 months ago", "no time of day"),
-        ("01/09/2027 14:05", "Write it as"),
+        ("01/09/2027 14:05", "'01/09/2027' is not clear as a date"),
         ("2027-02-30 14:05", "Write it as"),
-        ("2027-01-09 14:05 EST", "Write it as"),
+        ("2027-01-09 14:05 EST", "not clear as a date or a time zone"),
+        ("2027-01-09 14:05 Etc/GMT+1", "Write it as"),
+        ("today 2.05 pm", "Write it as"),
+        ("Jan 2 14:05", "no time in the archive"),
         ("2027-01-09 25:05", "not a valid time"),
         ("2027-01-09 14:05 Europe/Atlantis", "not a valid time"),
     ],
