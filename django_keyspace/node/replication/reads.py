@@ -92,22 +92,30 @@ class NodeReads(LogReads):
         call: Call | None = None,
     ) -> None:
         """See :meth:`Reads.read`."""
-        draft = self._light.draft
-        if level != "safe":
-            if not draft.is_ahead or self.at_once(level, min_index, max_staleness_ms) is not None:
-                super().read(level, ready, min_index, max_staleness_ms)
-                return
+        if level == "safe":
+            self._gather(self._with_answered_writes(call, ready))
+        elif self._light.draft.is_ahead and self.at_once(level, min_index, max_staleness_ms) is None:
             # The leader's store is too old for this read, but any other member's is older still.
-            call = None
+            self._gather(self._after_answered_writes(ready))
+        else:
+            super().read(level, ready, min_index, max_staleness_ms)
+
+    def _with_answered_writes(self, call: Call | None, ready: Ready) -> Ready:
+        """Wrap the callback of a safe read, so that its view has the writes that were answered early (rule 67)."""
+        draft = self._light.draft
         if call is not None and may_be_provisional(call):
             # Also while the draft is empty, because a read lease must cover the writes that are answered meanwhile.
-            ready = partial(self._add_draft, draft, ready)
-        elif draft.is_ahead and call is not None and not may_read_any(draft.databases, call):
-            ready = partial(self._raise_index, draft.answered_index, ready)
-        elif draft.is_ahead:
-            self._light.commit()
-            ready = partial(self._await_entry, draft.answered_index, ready)
-        self._gather(ready)
+            return partial(self._add_draft, draft, ready)
+        if not draft.is_ahead:
+            return ready
+        if call is None or may_read_any(draft.databases, call):
+            return self._after_answered_writes(ready)
+        return partial(self._raise_index, draft.answered_index, ready)
+
+    def _after_answered_writes(self, ready: Ready) -> Ready:
+        """Have the answered writes applied now, and wrap a read's callback so that it waits for that."""
+        self._light.commit()
+        return partial(self._await_entry, self._light.draft.answered_index, ready)
 
     def _wait_for(self, min_index: int, ready: Ready) -> None:
         """Hold a session read. Its entry may be a light one, which would otherwise be committed only with the next tick."""
