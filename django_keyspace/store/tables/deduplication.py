@@ -165,7 +165,7 @@ def once(
         if is_applied:
             return _replay_result(context, session_id, session, sequence)
         if _CLOSED in session.small:
-            raise SessionExpired("The write's session ended when the cache was emptied. The write was not applied.")
+            raise SessionExpired("The write's session ended when the cache was emptied, so this attempt was refused.")
     # To see whether this write changes anything, set aside what the transaction's earlier writes have done.
     had_changed = context.changed
     context.changed = False
