@@ -2,13 +2,13 @@
 
 import os
 from collections.abc import Iterable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import Final, Protocol
 
 import msgpack
 
 from django_keyspace._platform.freeze_guard import FreezeGuard
-from django_keyspace.exceptions import StorageError
+from django_keyspace.exceptions import StorageError, TooStale
 from django_keyspace.operations import safe_read
 from django_keyspace.store import Store
 from django_keyspace.store.files.folder import DATA_FILE
@@ -20,6 +20,7 @@ from django_keyspace.tools.transfer.backup import NodeSource, ask, read_chunks, 
 FROZEN_S = 10
 """A follower that is frozen for this long while it reads a folder is killed. It is not Final, because tests lower it."""
 _ANY_READ: Final = ("exists", 0, b"backup")
+_CATCH_UP_ATTEMPTS: Final = 20
 
 type Stream = tuple[StoreState, Iterator[Range]]
 
@@ -103,11 +104,21 @@ class _NodeChanges:
         if self.kind == "cluster":
             # A member that is cut off would otherwise look like an idle store.
             _, index, *_ = self._engine.execute(*safe_read(_ANY_READ))
-            ask(self._connection, "at", "session", index, None, _ANY_READ)
+            self._await_index(index)
         state = ask(self._connection, "changes_begin", opening, after, start)
         # Each member has its own store id.
         state["store_id"] = self._cluster_id or state["store_id"]
         yield state, _ranges(read_chunks(self._connection, state["copy"]))
+
+    def _await_index(self, index: int) -> None:
+        """Wait until the member has applied an entry. Raises :class:`TooStale` if that takes long."""
+        call = ("at", "session", index, None, _ANY_READ)
+        # A member waits only briefly, and the entry of a cache's write may still have to be synced.
+        for _ in range(_CATCH_UP_ATTEMPTS - 1):
+            with suppress(TooStale):
+                ask(self._connection, *call)
+                return
+        ask(self._connection, *call)
 
     def close(self) -> None:
         self._connection.close()
