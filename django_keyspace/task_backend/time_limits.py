@@ -16,6 +16,7 @@ from inspect import iscoroutinefunction
 from typing import Any, Final
 
 from asgiref.sync import async_to_sync
+from django.db import connections
 from django.tasks import Task
 
 from django_keyspace._platform.supervision import HAS_ALARM, Watchdog, alarm
@@ -29,6 +30,7 @@ from django_keyspace.task_backend.options import DURATION_MAX_S, DURATION_MIN_S,
 _LIMIT: Final = "_keyspace_time_limit"
 """The attribute of a task's function that has its limit in seconds, or None if it is exempt."""
 _GRACE_PER_LEASE: Final = 1 / 3
+_CANCEL_TIMEOUT_S: Final = 2.0
 
 
 def time_limit[Target](seconds: float | timedelta | None) -> Callable[[Target], Target]:
@@ -94,6 +96,7 @@ class TimeLimiter:
                 return task.call(*args, **kwargs)
 
         def interrupt() -> None:
+            _cancel_queries()
             raise self._exceeded(limit_s)
 
         with self._watching(limit_s + grace_s), alarm(limit_s, interrupt):
@@ -117,6 +120,15 @@ class TimeLimiter:
 
     def _watching(self, seconds: float) -> AbstractContextManager[None]:
         return contextlib.nullcontext() if self._watchdog is None else self._watchdog.watching(seconds)
+
+
+def _cancel_queries() -> None:
+    """Cancel this thread's queries in PostgreSQL. It would go on with them, and keep their locks, after a disconnect."""
+    for connection in connections.all(initialized_only=True):
+        # Only psycopg 3 has this method. Other drivers wait in C code, where no alarm reaches them.
+        if cancel := getattr(connection.connection, "cancel_safe", None):
+            with contextlib.suppress(Exception):  # the task must end even if the server does not answer
+                cancel(timeout=_CANCEL_TIMEOUT_S)
 
 
 def error_from_stacks(stacks: str) -> TimeLimitExceeded:

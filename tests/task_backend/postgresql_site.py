@@ -40,7 +40,7 @@ def welcome(name: str) -> None:
 @task(priority=1)
 @time_limit(0.5)
 def hang_in_a_query(name: str) -> None:
-    execute("SELECT pg_sleep(30)")
+    execute("SELECT pg_advisory_xact_lock(1), pg_sleep(300)")
 
 
 def sign_up(name: str) -> None:
@@ -75,6 +75,9 @@ with contextlib.suppress(DatabaseError), transaction.atomic():
     cut_connection()
 hang_in_a_query.enqueue("hung")
 call_command("keyspace_worker", "--batch", verbosity=0)
+# This raises if the server goes on with the hung query, which then keeps its lock.
+execute("SET lock_timeout = '20s'")
+execute("SELECT pg_advisory_xact_lock(1)")
 statuses = {
     json.loads(stored.args)[0]: "held" if stored.is_held else stored.status for stored in StoredTask.objects.all()
 }
