@@ -96,6 +96,7 @@ BAD = [
     ("reverse_key_function", 5), ("secret", "long enough for a secret"), ("tls", {}), ("scan_warning_keys", -1),
     ("consistency", "eventual"), ("consistency", None), ("max_staleness_ms", -1), ("max_staleness_ms", "1 s"),
     ("leader_timeout_ms", 0), ("leader_timeout_ms", 1.5), ("replica", "auto"), ("replica", None),
+    ("pair_with_sql", "no"),
 ]  # fmt: skip
 
 
@@ -115,7 +116,7 @@ NOT_DEFAULT = {
     "read_cache_bytes": 7, "evictable": False, "on_error": "miss", "consistency": "dirty",
     "max_staleness_ms": 7, "leader_timeout_ms": 7, "replica": "auto", "secret": "long enough for a secret",
     "tls": {"verify_hostname": False}, "model_prefix": "shop", "scan_warning_keys": 7, "reverse_key_function": str,
-    "MAX_ENTRIES": 7, "CULL_FREQUENCY": 7,
+    "MAX_ENTRIES": 7, "CULL_FREQUENCY": 7, "pair_with_sql": False,
 }  # fmt: skip
 
 
