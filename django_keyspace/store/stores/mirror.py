@@ -10,7 +10,7 @@ import shutil
 import tempfile
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, Final
+from typing import Any, Final, Self
 
 import lmdb
 
@@ -42,10 +42,11 @@ type Change = tuple[bytes, bytes | None]
 class ScratchFailed(StorageError):
     """A temporary file could not be used, so its content is unknown."""
 
-    def __init__(self, error: lmdb.Error | OSError) -> None:
+    @classmethod
+    def of(cls, error: lmdb.Error | OSError) -> Self:
         # LMDB's message begins with the file's random name.
         reason = str(error).rpartition(": ")[2] if isinstance(error, lmdb.Error) else error.strerror
-        super().__init__(
+        return cls(
             f"A temporary file in {folder_for_large_files()} failed: {reason}. It needs up to twice the size of the "
             "store. Free some space there, or set TMPDIR to a folder on a larger disk."
         )
@@ -57,7 +58,7 @@ def scratch_errors() -> Iterator[None]:
     try:
         yield
     except (lmdb.Error, OSError) as error:
-        raise ScratchFailed(error) from error
+        raise ScratchFailed.of(error) from error
 
 
 def _batches(changes: Iterable[Change], size_bytes: int) -> Iterator[list[Change]]:
@@ -160,7 +161,7 @@ class Mirror:
                     self.apply(changes)
                     on_changes(changes)
         except lmdb.Error as error:
-            raise ScratchFailed(error) from error
+            raise ScratchFailed.of(error) from error
 
     @staticmethod
     def _differences(txn: Any, row_range: Range) -> Iterator[Change]:

@@ -45,7 +45,7 @@ class BrokenChain(DamagedSnapshot):
         is_at_end: whether no readable file follows, so that a new log can continue from that point.
     """
 
-    def __init__(self, message: str, last_good: Position | None) -> None:
+    def __init__(self, message: str, last_good: Position | None = None) -> None:
         super().__init__(message)
         self.last_good = last_good
         self.is_at_end = False
@@ -112,7 +112,7 @@ def _walk(files: Sequence[ArchiveFile], advance: Advance) -> Iterator[Position]:
         except DamagedSnapshot as error:
             tail_damage = tail_damage or BrokenChain(str(error), last)
         if last is None:
-            raise tail_damage or BrokenChain(f"{file.path} is cut short.", None)
+            raise tail_damage or BrokenChain(f"{file.path} is cut short.")
     if tail_damage is not None:
         tail_damage.is_at_end = True
         raise tail_damage
