@@ -502,7 +502,8 @@ _replicas: dict[tuple[RemoteEngine, str, Security, bool], Replica] = {}
 
 def replica_of(engine: RemoteEngine, path: str, security: Security, quiet: bool) -> Replica:
     """Return the replica that this process's aliases share for a location and path. See :class:`Replica`."""
-    key = (engine, path, security, quiet)
+    # Aliases that differ only in their writes have engines of their own, but read the same files.
+    key = (engine.plain_twin or engine, path, security, quiet)
     return _replicas.get(key) or _replicas.setdefault(key, Replica(*key))
 
 
