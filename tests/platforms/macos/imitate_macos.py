@@ -44,6 +44,7 @@ def remove_names():
     for module, names in MISSING_NAMES.items():
         for name in names.split():
             vars(importlib.import_module(module)).pop(name, None)
+    os.process_cpu_count = os.cpu_count  # as os.py defines it where sched_getaffinity() is missing
 
 
 def hide_paths():
