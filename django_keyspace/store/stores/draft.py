@@ -120,7 +120,7 @@ class Draft:
         if write[0] != "incr" or (write[1], write[2]) not in self._rows:
             return None
         try:
-            return self._run(context, _NO_STORE, store, _Entry(context.revision + 1, log_ms, calls, version))
+            return self._run(context, _OnlyLight(), store, _Entry(context.revision + 1, log_ms, calls, version))
         except _NotLight:
             return None
 
@@ -259,9 +259,6 @@ class _OnlyLight:
 
     def __getattr__(self, name: str) -> Never:
         raise _NotLight(name)
-
-
-_NO_STORE: Final = _OnlyLight()
 
 
 class _Uncounted:
