@@ -354,16 +354,19 @@ class Transaction:
         return [writes[key].record for key in keys] if name == "get_many" else []
 
 
-class _Invalidation(NamedTuple):
+class RepeatedInvalidation(NamedTuple):
     """Repeats an invalidation that was made inside the block. Others may have cached the old data again since."""
 
-    invalidate: Callable[[], object]
+    invalidate: Invalidate
+    names: Collection[str]
 
     def announce(self, error: UnknownOutcome | None = None) -> None:
-        self.invalidate()
+        """Invalidate the tags, whether or not the outcome of the commit is known."""
+        self.invalidate(self.names)
 
     async def aannounce(self, error: UnknownOutcome | None = None) -> None:
-        await call_in_thread(self.invalidate)
+        """Async version of :meth:`announce`."""
+        await call_in_thread(self.announce)
 
 
 class _UncommittedData(ObjectTransaction):
@@ -382,7 +385,7 @@ class _UncommittedData(ObjectTransaction):
         computations.hold_back(self)
 
     def invalidate_at_commit(self, names: Collection[str], invalidate: Invalidate) -> None:
-        self._transaction.append(self._transaction.announcements, _Invalidation(partial(invalidate, names)))
+        self._transaction.append(self._transaction.announcements, RepeatedInvalidation(invalidate, names))
 
     def concerns(self, names: Collection[str]) -> bool:
         return any(name.partition(":")[0] in self.names for name in names)

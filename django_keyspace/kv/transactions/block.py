@@ -30,6 +30,7 @@ from django_keyspace.kv.errors import CheckViolation, Conflict, ConstraintViolat
 from django_keyspace.kv.transactions.commit import Commit
 from django_keyspace.kv.transactions.postponed_jobs import drop_postponed_jobs_on_rollback
 from django_keyspace.kv.transactions.retries import Retries
+from django_keyspace.kv.writes.invalidation import with_merged_invalidations
 from django_keyspace.operations.steps import Steps, map_calls
 
 logger = logging.getLogger("django_keyspace.kv")
@@ -93,7 +94,8 @@ class _Outermost:
             self._commit()
 
     def _commit(self) -> None:
-        announcements = list(self.transaction.announcements)  # a rollback empties the list
+        # Taken beforehand, because a rollback empties the transaction's list.
+        announcements = with_merged_invalidations(self.transaction.announcements)
         try:
             with self._committing():
                 outcome = self.commit._run(self._commit_steps())
@@ -122,7 +124,7 @@ class _Outermost:
             await run_to_completion(self._acommit())
 
     async def _acommit(self) -> None:
-        announcements = list(self.transaction.announcements)
+        announcements = with_merged_invalidations(self.transaction.announcements)
         try:
             with self._committing():
                 outcome = await self.commit._arun(self._commit_steps())

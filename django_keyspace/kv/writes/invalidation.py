@@ -1,6 +1,7 @@
 """Invalidates the tags of the objects that a write has changed, if their model is tracked or registered."""
 
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -9,8 +10,10 @@ from django_keyspace.backend.sync_async.shielding import call_in_thread, run_to_
 from django_keyspace.backend.tagging.key_value_models import has_tags, objects_changed
 from django_keyspace.backend.tagging.names import instance_name, registered_tags
 from django_keyspace.backend.tagging.tables import excluded_fields
+from django_keyspace.backend.tagging.transactions import Invalidate
 from django_keyspace.exceptions import UnknownOutcome
 from django_keyspace.kv.access.storage import Storage
+from django_keyspace.kv.access.transaction import Announcement, RepeatedInvalidation
 from django_keyspace.operations import Call
 from django_keyspace.store.records.record import HEADER_BYTES
 
@@ -20,7 +23,7 @@ type Change = tuple[bytes | None, bytes | None]
 
 @dataclass(frozen=True, slots=True)
 class Invalidation:
-    """The tags that one write changes. A ``kv.atomic()`` block announces them after its commit."""
+    """The tags that one write changes. A ``kv.atomic()`` block announces those of all its writes after its commit."""
 
     storage: Storage
     names: set[str]
@@ -76,6 +79,30 @@ def invalidation_of(storage: Storage, changes: Sequence[Change]) -> Invalidation
     if class_tag in registered_tags:
         names.update(instance_name(storage.model, _pk_of(storage, change)) for change in changes)
     return Invalidation(storage, names)
+
+
+def with_merged_invalidations(announcements: Iterable[Announcement]) -> list[Announcement]:
+    """Return a block's announcements with its invalidations merged, so that the cache is not written once for each object.
+
+    The invalidations come first, because the receiver of any signal may read a value that depends on a later write.
+    """
+    of_objects: list[Invalidation] = []
+    repeated_names: defaultdict[Invalidate, set[str]] = defaultdict(set)
+    signals: list[Announcement] = []
+    for announcement in announcements:
+        if isinstance(announcement, Invalidation):
+            of_objects.append(announcement)
+        elif isinstance(announcement, RepeatedInvalidation):
+            repeated_names[announcement.invalidate].update(announcement.names)
+        else:
+            signals.append(announcement)
+    merged: list[Announcement] = []
+    if of_objects:
+        names = {name for invalidation in of_objects for name in invalidation.names}
+        # Any of the storages will do, since all models of a block have the same alias.
+        merged.append(Invalidation(of_objects[0].storage, names))
+    merged += [RepeatedInvalidation(invalidate, names) for invalidate, names in repeated_names.items()]
+    return merged + signals
 
 
 def _changes_only(storage: Storage, change: Change, field_names: set[str]) -> bool:

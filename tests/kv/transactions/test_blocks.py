@@ -7,7 +7,9 @@ import os
 import threading
 import uuid
 from collections.abc import Callable
+from functools import partial
 from typing import Any
+from unittest import mock
 
 import pytest
 from asgiref.sync import sync_to_async
@@ -19,6 +21,7 @@ from django.utils.decorators import method_decorator
 from django.views import View
 
 from django_keyspace import kv, tags
+from django_keyspace.backend.methods.tagger import Aliases
 from django_keyspace.exceptions import ConditionFailed, InvalidArgument, MissingKey, NotSupported, UnknownOutcome
 from django_keyspace.kv import registry
 from tests.kv.conftest import Define
@@ -266,6 +269,57 @@ def test_an_invalidation_is_repeated_after_the_commit(by: str) -> None:
         invalidate("tickets")
         assert outside(page) == 0
     assert page() == 1
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_commit_invalidates_with_one_write_before_its_signals(define: Define, is_async: bool) -> None:
+    model = tags.register(define())
+    objects = {name: model.objects.create() for name in ("first", "discarded", "second", "last")}
+    for name, obj in objects.items():
+        cache.set(name, "old", tags=[obj])
+    seen = []
+
+    def read_value_of_last(**details: Any) -> None:
+        seen.append(cache.get("last"))
+
+    def write() -> None:
+        objects["first"].save()
+        with discarded():
+            objects["discarded"].delete()
+        objects["second"].delete()
+        objects["last"].delete()
+
+    async def awrite() -> None:
+        async with kv.atomic():
+            await sync_to_async(write)()
+
+    kv.post_save.connect(read_value_of_last, sender=model)
+    with counting_invalidations() as counted:
+        if is_async:
+            asyncio.run(awrite())
+        else:
+            kv.atomic()(write)()
+    assert counted.call_count == 1
+    assert seen == [None]
+    assert cache.get_many(objects) == {"discarded": "old"}
+
+
+@pytest.mark.parametrize("by", ["tags", "cache"])
+def test_invalidations_are_repeated_with_one_write(by: str) -> None:
+    invalidate: Any = tags.invalidate if by == "tags" else cache.invalidate_tags
+    names = ["menu", "prices", "stock"]
+    with counting_invalidations() as counted, kv.atomic():
+        for name in names:
+            invalidate(name)
+            outside(partial(cache.set, name, "old", tags=[name]))
+        assert len(cache.get_many(names)) == len(names)
+        counted.reset_mock()
+    assert counted.call_count == 1
+    assert cache.get_many(names) == {}
+
+
+def counting_invalidations() -> Any:
+    return mock.patch.object(Aliases, "__call__", autospec=True, side_effect=Aliases.__call__)
 
 
 def test_no_tagged_value_shows_a_repeated_read(define: Define) -> None:
