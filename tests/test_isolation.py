@@ -256,25 +256,6 @@ def test_a_location_that_cannot_be_told_from_the_sites_is_an_error(site_settings
             broken.redirect(make_config(store_folder, {}))
 
 
-def test_the_rollback_reads_objects_only_after_they_have_changed(monkeypatch: pytest.MonkeyPatch) -> None:
-    cache, calls, call = caches["default"], [], rollback._execute
-    monkeypatch.setattr(rollback, "_execute", lambda *arguments: calls.append(arguments[2]) or call(*arguments))
-
-    def write(value: bytes) -> None:
-        cache._execute(("set_many", MODELS_BASE, [(b"r", (1, 0, value))], None))
-
-    write(b"seeded")
-    with rollback.rolled_back():
-        calls.clear()
-    with rollback.rolled_back():
-        cache.set("page", 1)
-        cache.delete("page")
-    assert MODELS_BASE not in calls
-    with rollback.rolled_back():
-        write(b"changed")
-    assert rollback.dump_objects()["default"][b"r"].endswith(b"seeded")
-
-
 def test_the_rollback_restores_values_collections_and_tags() -> None:
     cache = caches["default"]
     cache.set("plain", [1], 600)
@@ -305,7 +286,8 @@ def test_the_rollback_restores_large_objects_in_requests_of_bounded_size(monkeyp
     for key, size in sizes.items():
         cache._execute(("set_many", MODELS_BASE, [(key, (1, 0, bytes(size)))], None))
     monkeypatch.setattr(rollback, "_BLOCK_BYTES", 1000)
-    assert [list(block) for block in rollback._split_into_blocks(rollback.dump_objects()["default"])] == [
+    records = dict(sorted(rollback.dump_objects()["default"].items()))
+    assert [list(block) for block in rollback._split_into_blocks(records)] == [
         [b"r1", b"r2"],
         [b"r3"],
         [b"r4"],

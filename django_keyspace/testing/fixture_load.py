@@ -13,9 +13,10 @@ from django_keyspace.operations import MODELS_BASE
 from django_keyspace.store.records.tag_records import RESERVED_PREFIX
 from django_keyspace.testing import rollback
 from django_keyspace.testing.migrated_objects import is_schema_key, owner_key
-from django_keyspace.testing.rollback import Database, Records, Savepoint
+from django_keyspace.testing.records import Changes, Records, differences
+from django_keyspace.testing.rollback import Database, Snapshot
 
-_first_loads: dict[type, tuple[Savepoint, Savepoint]] = {}
+_first_loads: dict[type, tuple[Snapshot, Snapshot]] = {}
 """The records before and after the first load, for each running class whose tables were not flushed yet."""
 
 
@@ -56,11 +57,11 @@ def undoing_first_load(cls: Any) -> Iterator[None]:
     }
     # pytest has a savepoint of its own around this test.
     with rollback.kept():
-        rollback.replace_records(changes)
+        rollback.change_records(changes)
 
 
-def _undoing(database: Database, before: Records, loaded: Records, prepared: Records) -> tuple[Records, Records]:
-    """Return the load's records that are to be undone, and those that they have replaced.
+def _undoing(database: Database, before: Records, loaded: Records, prepared: Records) -> Changes:
+    """Return the changes that undo the load in a database.
 
     What ``setUpClass`` has rewritten afterwards stays. So do the records of tags and schemas, on which its own may rely.
     """
@@ -75,4 +76,4 @@ def _undoing(database: Database, before: Records, loaded: Records, prepared: Rec
 
     written = {key: record for key, record in loaded.items() - before.items() if is_undone(key, record)}
     replaced = {key: record for key, record in before.items() - loaded.items() if is_undone(key, record)}
-    return written, replaced
+    return differences(written, replaced)

@@ -19,7 +19,8 @@ from django.db.models.signals import pre_migrate
 
 from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.store.records.record import payload_of
-from django_keyspace.testing.rollback import Records, dump_objects, kept, load_objects
+from django_keyspace.testing.records import Records
+from django_keyspace.testing.rollback import dump_objects, kept, load_objects
 
 TABLE: Final = "keyspace_test_objects"
 # How keys begin: see kv/key_layout.py. The other counter is that of fencing tokens.

@@ -1,18 +1,22 @@
 """Saves and restores the cache records that are more than their bytes: collections and tagged values."""
 
-from collections.abc import Callable, Iterator, Mapping
+from collections import ChainMap
+from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 from django_keyspace.operations import Call, Expire, Value
 from django_keyspace.operations.collections import ADD_COMMANDS, collection_call, uncounted_read
 from django_keyspace.store.records.record import COLLECTION_TYPES, FLAGS_AT, HEADER_BYTES, TYPE_AT, Flag, deadline_of
 from django_keyspace.store.records.tag_records import (
+    LOG_KEY,
+    RESERVED_PREFIX,
     UNCOUNTED_KEY,
     is_current,
     is_tagged,
     tag_keys,
     with_digest,
 )
+from django_keyspace.testing.records import Changes, Records
 
 type Execute = Callable[..., Any]
 
@@ -52,21 +56,39 @@ def collection_writes(database: int, key: bytes, saved: SavedCollection) -> Iter
     yield "touch", database, key, expire
 
 
-def revalidating_writes(execute: Execute, database: int, saved: Mapping[bytes, bytes]) -> Iterator[Call]:
+def revalidating_writes(execute: Execute, database: int, records: Records, changes: Changes) -> Iterator[Call]:
     """Yield the writes that make tagged values current again, if they were when they were saved.
 
     A restored tag record has a new revision, so the saved values no longer match it. Call this after all other writes.
+
+    Arguments:
+        records, changes: what the database held before the rollback, and the changes that have restored it.
     """
-    for key, record in saved.items():
-        if not is_tagged(record):
+    saved: ChainMap[bytes, Any] = ChainMap(changes, records)
+    has_restored_tags = any(
+        record is not None and key.startswith(RESERVED_PREFIX) and key != LOG_KEY for key, record in changes.items()
+    )
+    # No record leads from a tag to its values, so a restored tag takes a pass over all of them.
+    for key, record in (records | changes if has_restored_tags else changes).items():
+        if record is None or not is_tagged(record):
             continue
         keys = tag_keys(record)
+        if changes.keys().isdisjoint([key, *keys]):
+            continue
         if not is_current(record, [saved.get(tag_key) for tag_key in keys]):
             continue
         *tag_records, stored, _ = execute("get_many", database, [*keys, key, UNCOUNTED_KEY])
         if stored is not None and None not in tag_records and not is_current(stored, tag_records):
             value, expire = set_arguments(record)
             yield "set", database, key, with_digest(value, tag_records), expire, "always"
+
+
+def has_same_value(saved: bytes, present: bytes | None) -> bool:
+    """Return whether two records differ at most in their revision, as they do after an earlier rollback."""
+    if present is None or set_arguments(present) != set_arguments(saved):
+        return False
+    # The record of a large collection does not show its members.
+    return getattr(present, "portions", None) == getattr(saved, "portions", None)
 
 
 def set_arguments(record: bytes) -> tuple[Value, Expire]:

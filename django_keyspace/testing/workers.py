@@ -9,7 +9,8 @@ from pathlib import Path
 from typing import Any
 
 from django_keyspace._utils.redirects import sandboxes
-from django_keyspace.testing.rollback import Records, dump_objects, load_objects
+from django_keyspace.testing.records import Records
+from django_keyspace.testing.rollback import dump_objects, load_objects
 from django_keyspace.testing.sandbox import Sandbox
 
 

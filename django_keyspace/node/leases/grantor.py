@@ -9,7 +9,6 @@ from random import Random
 from typing import Any, Final, Protocol
 
 from django_keyspace.exceptions import KeyspaceError
-from django_keyspace.node.leases.changed_keys import changes_of, entry_limit_of
 from django_keyspace.node.leases.jobs import Jobs
 from django_keyspace.node.leases.marks import Mark, Marks
 from django_keyspace.operations import Call
@@ -23,6 +22,7 @@ from django_keyspace.store.records.record import (
     deadline_of,
 )
 from django_keyspace.store.records.tag_records import CHECK_TAGS, LOG_KEY
+from django_keyspace.store.writes.changed_keys import changes_of, entry_limit_of
 
 AGING_MS: Final = 120_000
 """A mark is revoked after one to two such periods without a read."""

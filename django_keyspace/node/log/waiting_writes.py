@@ -14,10 +14,10 @@ from heapq import heappop, heappush
 from itertools import count
 from typing import TYPE_CHECKING
 
-from django_keyspace.node.leases.changed_keys import changes_of
 from django_keyspace.operations import Call, named_keys, unwrap_once
 from django_keyspace.store.records.lock_writes import is_lock_write
 from django_keyspace.store.records.tag_records import UNCOUNTED_KEY
+from django_keyspace.store.writes.changed_keys import changes_of
 
 if TYPE_CHECKING:
     from django_keyspace.node.log.write_queue import Proposal

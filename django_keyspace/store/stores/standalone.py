@@ -9,7 +9,7 @@ The rules for interrupts (``base.py``) and reentrant writes (``writable.py``) ap
 
 import contextlib
 import os
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from threading import get_ident
 from time import monotonic, time_ns
 from typing import Any, Final
@@ -62,11 +62,12 @@ from django_keyspace.store.stores.exit_guard import exit_guard
 from django_keyspace.store.stores.maintenance import Maintenance
 from django_keyspace.store.stores.writable import _NOT_DONE, WritableStore
 from django_keyspace.store.stores.writer_thread import Done, WriterThread
-from django_keyspace.store.tables import deduplication, expiry, leftovers
+from django_keyspace.store.tables import deduplication, expiry, leftovers, pieces
 from django_keyspace.store.tables.pieces import WHOLE_BYTES_MAX
 from django_keyspace.store.tables.write_transaction import WriteContext
 from django_keyspace.store.writes.apply import WRITES, apply
 from django_keyspace.store.writes.capacity import COMMIT_FIRST, grows, written_keys
+from django_keyspace.store.writes.write_logs import WriteLogs
 
 _FORK_WAIT_S: Final = 0.1
 _STEP_DIVISOR: Final = 16
@@ -135,6 +136,7 @@ class Store(WritableStore):
     def __init__(self, path: str, options: StoreOptions) -> None:
         self._deletion_guard = DeletionGuard()
         self.are_all_commits_synced = options.durability == "commit"
+        self.write_logs = WriteLogs()
         super().__init__(path, options)
 
     def _reset(self) -> None:
@@ -498,6 +500,8 @@ class Store(WritableStore):
             if context.changed:
                 self._commit(context, txn_id, version, flags, boot_ms, log_ms)
                 self.counters.writes += 1
+                if self.write_logs:
+                    self.write_logs.note(revision + 1, [(name, *arguments)])
             else:
                 txn.commit()
             lock.begin.cache_clear()  # the transaction has ended, so the lock forgets it
@@ -531,16 +535,21 @@ class Store(WritableStore):
         """Apply operations in one transaction, after any eviction transactions that make room for them."""
         while True:
             commits = self.counters.commits
-            results = self._in_transaction(environment, self._apply, calls)
+            results = self._in_transaction(environment, self._apply, calls, calls=calls)
             if results is not None:
                 self.counters.writes += len(calls) if self.counters.commits != commits else 0
                 return results
 
-    def _in_transaction[T](self, environment: Environment, work: Callable[..., T], *arguments: Any) -> T:
+    def _in_transaction[T](
+        self, environment: Environment, work: Callable[..., T], *arguments: Any, calls: Sequence[Call] = ()
+    ) -> T:
         """Call ``work(context, *arguments)`` in a write transaction, and commit. For use within :meth:`_write`.
 
         The meta record gives the transaction its revision and log time. Its format differs from ``META_FORMAT`` while a recovery
         is deleting the records that a power cut has dropped.
+
+        Arguments:
+            calls: the operations that ``work`` applies, if any, for :attr:`write_logs`.
         """
         txn, lock = self._begin_write(environment)
         txn_id = txn.id()
@@ -578,6 +587,8 @@ class Store(WritableStore):
             version = META_FORMAT
         if context.changed:
             self._commit(context, txn_id, version, flags, boot_ms, log_ms)
+            if self.write_logs and calls:
+                self.write_logs.note(revision + 1, calls)
         else:
             txn.commit()  # writes nothing; an abort would wait for the end of a copy
         lock.begin.cache_clear()
@@ -784,13 +795,34 @@ class Store(WritableStore):
         if name in READS:
             return self.read_transaction(name, lambda txn, environment: READS[name](txn, environment, 0, *arguments))
 
+        call = (name, *arguments)
+
         def apply_at_time_zero(context: WriteContext) -> Any:
-            call = (name, *arguments)
             context.log_time_ms = 0
             context.touched = written_keys(call)
             return apply(context, call)
 
-        return self._write(lambda environment: self._in_transaction(environment, apply_at_time_zero), self._lock_wait_s)
+        def transact(environment: Environment) -> Any:
+            return self._in_transaction(environment, apply_at_time_zero, calls=[call])
+
+        return self._write(transact, self._lock_wait_s)
+
+    def read_without_expiry(self, database: int, keys: Collection[bytes]) -> dict[bytes, bytes | None]:
+        """Return the stored record of each key, even an expired one. Unlike ``get_many``, this counts as no use of them."""
+
+        def read(txn: Any, environment: Environment) -> dict[bytes, bytes | None]:
+            stored = {key: txn.get(key, None, environment.databases[database]) for key in keys}
+            return {key: record and pieces.whole(txn, environment, database, record) for key, record in stored.items()}
+
+        return self.read_transaction("get_many", read)
+
+    def revision_and_count(self, database: int) -> tuple[int, int]:
+        """Return the revision of the last write of any process, and the number of a database's records, expired or not."""
+
+        def read(txn: Any, environment: Environment) -> tuple[int, int]:
+            return environment.read_meta(txn).revision, txn.stat(environment.databases[database])["entries"]
+
+        return self.read_transaction("look for writes", read)
 
     # --- upkeep
 

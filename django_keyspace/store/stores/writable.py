@@ -18,7 +18,6 @@ import lmdb
 
 from django_keyspace._platform.process_id import process_id
 from django_keyspace.exceptions import KeyspaceError, NoSpace, StorageError
-from django_keyspace.operations import MODELS_BASE
 from django_keyspace.store.environment.access_frequency import Usage
 from django_keyspace.store.environment.checkpoints import ending_if_refused
 from django_keyspace.store.environment.environment import (
@@ -67,7 +66,6 @@ class WritableStore(BaseStore):
 
     def __init__(self, path: str, options: StoreOptions) -> None:
         self.counters = Counters()
-        self.model_commits = 0  # lets the rollback of tests skip a store whose objects are unchanged
         self.non_evictable_commits = NonEvictableCommits()
         super().__init__(path, options)
 
@@ -304,8 +302,6 @@ class WritableStore(BaseStore):
                 # The process must take a last checkpoint, even if it ends with os._exit().
                 exit_guard.watch(self)
         if context.kept:  # they can be forgotten only now, because cover() looks at them
-            if max(context.kept) >= MODELS_BASE:  # one of the databases is that of models
-                self.model_commits += 1
             self.non_evictable_commits.note()
             # One statement, so that an interrupt cannot forget the write between the two changes.
             context.kept, self._last_non_evictable_write = {}, (txn_id, context.written_bytes)

@@ -5,7 +5,6 @@ from typing import Any
 import pytest
 
 from django_keyspace.node.leases import grantor, jobs, marks, popularity
-from django_keyspace.node.leases.changed_keys import changes_of
 from django_keyspace.node.leases.popularity import FIRST_READS, LATER_READS, UNCHANGED_MS
 from django_keyspace.node.log.write_queue import Proposal
 from django_keyspace.operations import OPERATIONS, UNCHANGED
@@ -13,6 +12,7 @@ from django_keyspace.operations.collections import collection_call
 from django_keyspace.operations.leases import WAIT_MS
 from django_keyspace.store.records.record import FINGERPRINT_BYTES, Flag, ValueType
 from django_keyspace.store.records.tag_records import CHECK_TAGS, LOG_KEY, UNCOUNTED_KEY
+from django_keyspace.store.writes.changed_keys import changes_of
 from tests.node.leases.bench import DATABASE, EVICTABLE, Bench, put, question, record
 
 VALUE = (1, EVICTABLE, b"new")

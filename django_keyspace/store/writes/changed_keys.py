@@ -1,4 +1,4 @@
-"""Tells from a write's arguments which cached records it may change."""
+"""Tells from a write's arguments which records it may change."""
 
 from typing import Final
 
