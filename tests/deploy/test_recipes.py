@@ -138,7 +138,10 @@ def test_the_records_follow_the_site_to_a_node(host: Host) -> None:
 @pytest.mark.node
 def test_the_backup_follows_the_site_to_a_node(host: Host) -> None:
     (backup,) = re.findall(r"^python manage.py (keyspace_backup .*\.keyspace)$", BACKUPS, re.MULTILINE)
-    (restore,) = re.findall("^python manage.py (keyspace_restore .* --replace)", BACKUPS, re.MULTILINE)
+    (rollback_flags,) = re.findall(
+        "^python manage.py keyspace_restore .* (--alias .* --replace)", BACKUPS, re.MULTILINE
+    )
+    restore = f"keyspace_restore {backup.split()[-1]} {rollback_flags}"
     with running_node() as node:
         with (host.root / "env").open("a") as file:
             file.write(f"CACHE_LOCATION=keyspace://{node.address}\n")

@@ -87,6 +87,8 @@ class Site:
         assert SessionStore(self.logged_out).get("user") is None
 
     def localize(self, text: str) -> str:
+        # This site restores a single backup. tests/project/test_whole_guide.py runs the same commands with an archive.
+        text = re.sub('/records --until ".+?"', "/records.keyspace", text)
         text = text.replace("/var/lib/keyspace", str(self.cluster.nodes["n1"].data))
         text = text.replace("/var/lib/shop", str(self.root)).replace("/backup/shop", str(self.root))
         text = re.sub(r"\bN\b", str(RECORDS_DATABASE), text)
@@ -121,7 +123,7 @@ def test_the_manual_leads_through_every_kind_of_loss(site: Site, monkeypatch: py
     del site.prices["price:tea"]
     site.check()
 
-    (lookup,) = re.findall("`(keyspace_restore FILE .*?)`", section(BACKUPS, "One record"))
+    (lookup,) = re.findall("`(keyspace_restore FILE .*?)`", section(BACKUPS, "Look at a past state"))
     description = json.loads(succeed(*shlex.split(lookup.replace("FILE", str(site.root / "records.keyspace")))))
     assert description["aliases"] == {"default": 0, "records": RECORDS_DATABASE, "sessions": 2}
 
@@ -162,13 +164,15 @@ def bring_back_one_record_and_one_object(site: Site) -> None:
     site.invoices = {"invoice:1041": "paid", "invoice:1042": "paid", "invoice:1044": "open"}
     del site.players["eve"]
 
+    site.follow(BACKUPS, "Look at a past state")
     assert "1 record copied" in site.follow(BACKUPS, "One record")
     assert caches["records"].get("invoice:1041") == "paid"
     bring_back_an_overwritten_record(site)
 
     # Each command is a process of its own for an operator. Here, they have left the folder open with their options.
     close_folder(site.root / "rescue")
-    module, shell = (site.localize(block.text) for block in blocks(section(BACKUPS, "One object")))
+    _, module = (site.localize(block.text) for block in blocks(section(BACKUPS, "Look at a past state")))
+    (shell,) = (block.text for block in blocks(section(BACKUPS, "One object")))
     names = {"CACHES": dict(site.settings.CACHES), "Player": site.player_model}
     exec(module.replace("from mysite.settings import *", ""), names)
     site.settings.CACHES = names["CACHES"]

@@ -12,14 +12,17 @@ from tests.support.doc_pages import ROOT, blocks, read
 pytestmark = pytest.mark.slow
 
 SESSION = """
-import sys
 from django.db import connection
+from django.test import Client
 from django.test.utils import CaptureQueriesContext
-sys.path.append({root!r})
-from tests.support.doc_pages import run_block
 with connection.schema_editor() as editor:
     editor.create_model(Product)
-assert run_block({example!r}, globals(), None) == 2
+browser = Client(SERVER_NAME="localhost")
+pear = Product.objects.create(pk=1, name="Pear", price=3)
+assert browser.get("/products/1/").text == "Pear: $3"
+pear.price = 4
+pear.save()
+assert browser.get("/products/1/").text == "Pear: $4"
 plum = Product.objects.create(pk=2, name="Plum", price=1)
 browser.get("/products/1/")
 plum.save()
@@ -31,14 +34,14 @@ print(len(queries))
 
 @pytest.mark.parametrize("is_registered", [False, True], ids=["tracked", "registered"])
 def test_a_saved_product_refreshes_its_page(tmp_path: Path, is_registered: bool) -> None:
-    middleware, app, view, example, register, depends_on = examples("docs/howto/invalidation.md")
+    middleware, app, view, register, depends_on = examples("docs/howto/invalidation.md")
     if is_registered:
         app = app.replace("tags.track()", register.replace("\n", "; "))
         view = "from django_keyspace import tags\n" + view.replace("return ", f"{depends_on}; return ")
     site = Site(tmp_path, has_model=False, settings=middleware)
     for name, text in {"shop/apps": app, "shop/models": MODELS, "shop/views": view, "mysite/urls": URLS}.items():
         site.write(f"{name}.py", text)
-    queries_after_another_product_changed = site.shell(SESSION.format(root=str(ROOT), example=example))
+    queries_after_another_product_changed = site.shell(SESSION)
     assert queries_after_another_product_changed == ("0" if is_registered else "1")
 
 
@@ -185,7 +188,7 @@ TestCase.user = User(pk=1)
 
 def test_the_page_about_tasks(tmp_path: Path) -> None:
     code = [block.text for block in blocks(read("docs/howto/tasks.md")) if block.language == "python"]
-    settings, add, trial, with_object, with_row, retried, with_backoff, limited, schedules, test = code
+    settings, add, trial, with_object, with_row, schedules, retried, with_backoff, limited, test = code
     site = Site(tmp_path, has_model=False, settings=f"{settings}\n{schedules}")
     site.write("shop/models.py", SHOP_OF_THE_TASKS)
     site.write("shop/tasks.py", "\n".join([add, retried, with_backoff, limited, FURTHER_TASKS]))

@@ -18,7 +18,7 @@ import pytest
 
 from django_keyspace.tools.archive.history import Archive
 from django_keyspace.tools.archive.times import format_time
-from tests.project.reader import PAGE, SECTIONS, Reader
+from tests.project.reader import PAGE, Reader
 from tests.support.doc_pages import blocks, read
 from tests.support.waiting import await_condition
 
@@ -68,6 +68,37 @@ def await_receipts(reader: Reader, receipts: list[str], manage: str = "shop-mana
     await_condition(lambda: evaluate(reader, expression, manage) == str(receipts), 120)
 
 
+RIVAL_CALLS = """
+from concurrent.futures import ThreadPoolExecutor
+from shop.billing import count_call
+tenants = [Tenant.objects.create(name=name, quota=quota) for name, quota in [("Acme", 5), ("Initech", 20)]]
+with ThreadPoolExecutor(4) as pool:
+    calls = [pool.submit(count_call, tenant) for tenant in tenants * 8]
+print([type(call.exception()).__name__ for call in calls if call.exception()])
+Usage.objects.update(month="2020-02-01")
+Usage.objects.create(tenant_id=1, month="2020-01-01", calls=2)
+count_call(tenants[0])
+"""
+EVERY_SECOND = """# mysite/hasty.py
+from mysite.settings import *
+TASKS["default"]["OPTIONS"]["schedules"]["invoices"]["cron"] = "* * * * * *"
+"""
+
+
+def bill_tenants(reader: Reader) -> None:
+    reader.follow("Tenants, quotas and invoices")
+    refusals = reader.type(f"python manage.py shell -v0 -c {shlex.quote(RIVAL_CALLS)}")
+    assert refusals.strip() == str(["OverQuota"] * 3)
+
+    reader.carry_out(EVERY_SECOND)
+    reader.type("python manage.py keyspace_worker --concurrency 2 --settings mysite.hasty")
+    invoices = "sorted(Invoice.objects.values_list('tenant_id', 'number', 'calls'))"
+    await_condition(lambda: evaluate(reader, invoices, "python manage.py") == "[(1, 1, 2), (1, 2, 5), (2, 1, 8)]", 120)
+    reader.stop("keyspace_worker")
+    # The current month is not billed yet.
+    assert evaluate(reader, "Usage.objects.get().calls", "python manage.py") == "1"
+
+
 def develop(reader: Reader) -> None:
     ada = Visitor(reader.site_port)
 
@@ -106,6 +137,7 @@ def develop(reader: Reader) -> None:
     reader.stop("keyspace_worker")
     reader.stop("runserver")
 
+    bill_tenants(reader)
     assert "Ran 3 tests" in reader.follow("Tests")
     assert evaluate(reader, "Order.objects.count(), Stock.objects.get().left", "python manage.py") == "3 0"
 
@@ -192,8 +224,10 @@ def operate(reader: Reader) -> None:
     reader.ship()
     shipped = "backup.example.org:/backup/shop/records"
     first_time = json.loads(reader.type(f"shop-manage keyspace_restore {shipped} --check --json"))["periods"][0][0]
+    (rollback,) = re.findall("^python manage.py (.* --replace)$", read("docs/operate/backups.md"), re.MULTILINE)
+    rollback = rollback.replace("/backup/shop/records", shipped)
     for until, content in (("", "4 96"), (f"--until '{first_time}'", "1 99")):
-        reader.type(f"shop-manage keyspace_restore {shipped} {until} --alias records --replace --yes")
+        reader.type(f"shop-manage {re.sub('--until ".+?"', until, rollback)} --yes")
         assert evaluate(reader, "Order.objects.count(), Stock.objects.get().left") == content
 
 
@@ -205,9 +239,10 @@ def operate(reader: Reader) -> None:
 def test_the_guide_from_start_to_end(reader: Reader) -> None:
     develop(reader)
     operate(reader)
-    assert reader.unread == ["Where to go next"]
-    assert not list(blocks(SECTIONS["Where to go next"]))
+    assert reader.unread == []
 
 
-def test_the_guide_sets_no_option_but_the_alias_of_its_tasks() -> None:
-    assert re.findall("(?:OPTIONS|TIMEOUT|KEYSPACE =).*", PAGE) == ['OPTIONS": {"alias": "records"},']
+def test_the_guide_sets_no_options_but_those_of_its_tasks() -> None:
+    alias, schedules = re.findall("(?:OPTIONS|TIMEOUT|KEYSPACE =).*", PAGE)
+    assert alias == 'OPTIONS": {"alias": "records"},'
+    assert schedules.startswith('OPTIONS"]["schedules"] = ')
