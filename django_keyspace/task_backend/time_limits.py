@@ -127,7 +127,8 @@ def _cancel_queries() -> None:
     for connection in connections.all(initialized_only=True):
         # Only psycopg 3 has this method. Other drivers wait in C code, where no alarm reaches them.
         if cancel := getattr(connection.connection, "cancel_safe", None):
-            with contextlib.suppress(Exception):  # the task must end even if the server does not answer
+            # The task must end even if the server does not answer.
+            with contextlib.suppress(connection.Database.Error):  # type: ignore[attr-defined]
                 cancel(timeout=_CANCEL_TIMEOUT_S)
 
 
