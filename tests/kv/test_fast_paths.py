@@ -11,8 +11,8 @@ from zoneinfo import ZoneInfo
 import msgpack
 import pytest
 from django.db import models as f
-from django.db.models import Count, F, Q
-from django.db.models.functions import ExtractYear, Length, TruncDay
+from django.db.models import Case, Count, F, Q, When
+from django.db.models.functions import ExtractYear, Length, Sqrt, TruncDay
 from django.db.models.lookups import Exact, LessThan
 from django.db.models.signals import post_init, pre_init
 
@@ -20,11 +20,15 @@ from django_keyspace import kv
 from django_keyspace._platform import IS_WINDOWS
 from django_keyspace.kv import key_layout
 from django_keyspace.kv.aggregates import Accumulator
-from django_keyspace.kv.queries import functions, query
-from django_keyspace.kv.reads import batches, groups, periods
+from django_keyspace.kv.codec.codec import Codec
+from django_keyspace.kv.meta_options import VERSION_NAME
+from django_keyspace.kv.queries import decimals, functions, query
+from django_keyspace.kv.queries.terms import Column, Json, Sort
+from django_keyspace.kv.reads import batches, groups, periods, sorting
 from django_keyspace.kv.writes import bulk_writes, deletions
+from django_keyspace.operations.ordered_encoding import inverted
 from django_keyspace.store.records.record import HEADER_BYTES
-from tests.kv.changed_classes import define, erase
+from tests.kv.changed_classes import define, erase, records
 from tests.support.outcomes import outcome
 
 pytestmark = pytest.mark.usefixtures("embedded_alias")
@@ -129,7 +133,54 @@ def test_a_get_by_key_in_a_block_sees_its_writes_and_is_guarded(is_by_query: boo
 def test_a_page_is_unpacked_as_its_records_are(payload: bytes) -> None:
     storage = define(x=f.TextField())._storage()
     records = [bytes(HEADER_BYTES) + each for each in (msgpack.packb({"x": "a"}), payload, msgpack.packb({}))]
-    assert outcome(storage.codec.data_of_many, records) == outcome(lambda: list(map(storage.codec.data_of, records)))
+    codec = storage.codec
+    assert outcome(codec.data_of_many, records) == outcome(lambda: list(map(codec.data_of, records)))
+    general = outcome(lambda: {"x": [codec.current_data(record)["x"] for record in records]})
+    assert outcome(codec.stored_columns, records, ["x"]) == general
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        {"x": {"y": 1, "größe": [None, True, 1.0, -(2**63), 2**64 - 1, b"\xff", "\U00010000"]}, "größe": 2},
+        {"other": {"x": 1}, "x": None},
+        {"former": 1},
+        {"former": 1, "x": 2},
+        {"x": 1, VERSION_NAME: 2},
+        {"x": 1, VERSION_NAME: 3},
+        {1: 2, "x": {3: 4}},
+        {},
+    ],
+)
+@pytest.mark.parametrize("version", [1, 2])
+def test_some_fields_are_decoded_as_whole_objects_are(data: dict[Any, Any], version: int) -> None:
+    fields = {"x": f.JSONField(default=list, db_column="former"), "größe": f.IntegerField(default=7)}
+    codec = define({"version": version}, upgrade=classmethod(upgrade), **fields)._storage().codec
+    current = {"x": 0, "größe": 0, VERSION_NAME: version}
+    page = [bytes(HEADER_BYTES) + msgpack.packb(each) for each in (current, data)]
+    for names in ([], ["x"], ["größe"], ["größe", "x"]):
+        general = {name: [codec.current_data(record)[name] for record in page] for name in names}
+        assert repr(codec.stored_columns(page, names)) == repr(general)
+
+
+@pytest.mark.parametrize(
+    "query",
+    [
+        lambda objects: objects.aggregate(kv.Sum("x")),
+        lambda objects: objects.filter(x__gt=2).count(),
+        lambda objects: objects.filter(Q(hall=0) | Q(hall__gt=0, x__gt=2)).count(),
+        lambda objects: list(objects.order_by("-x").values_list("pk")[:3]),
+        lambda objects: list(objects.values("hall").annotate(kv.Max("x"))),
+        lambda objects: [each.x for each in objects.only("x")],
+    ],
+)
+def test_a_query_decodes_only_the_fields_that_it_reads(query: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    model = define(x=f.IntegerField(), hall=f.IntegerField(db_index=True), text=f.TextField())
+    model.objects.bulk_create(model(x=number, hall=number % 2) for number in range(10))
+    result = query(model.objects)
+    for name in ("unpack", "data_of_many"):
+        monkeypatch.delattr(Codec, name)
+    assert query(model.objects) == result
 
 
 @pytest.mark.parametrize("uses_zones", [True, False])
@@ -139,6 +190,15 @@ def test_a_page_is_unpacked_as_its_records_are(payload: bytes) -> None:
         (f.DateTimeField, ["2025-01-01T00:00:00+00:00", "2025-06-01T10:00:00.000001+00:00"]),
         (f.DateTimeField, ["2025-01-01T00:00:00+00:00", "2025-01-01T00:00:00", "2025-01-01"]),
         (f.DateTimeField, ["2025-01-01T00:00:00+00:00", "never+00:00"]),
+        (f.DateTimeField, ["2025-01-01T00:00:00+00:00", None, "2025-01-01T00:00:00+02:00"]),
+        (f.DateField, ["2025-01-01", None, "2025-01-01T23:00:00+00:00"]),
+        (f.TimeField, ["10:00:00", "10:00:00+02:00"]),
+        (f.DecimalField, ["1.50", None, "NaN"]),
+        (f.DecimalField, ["1.50", 0.1, 2]),
+        (f.DecimalField, ["1.50", "much"]),
+        (f.UUIDField, ["0" * 32, "none"]),
+        (f.DurationField, ["1"]),
+        (f.JSONField, ["1", None, [2]]),
         (f.IntegerField, [1, None, "2", 3.0]),
         (f.TextField, ["a", 1, True, b"b", ["c"]]),
         (f.BooleanField, [True, 1, 0]),
@@ -169,6 +229,7 @@ CONDITIONS = [
     Q(x__startswith="new"),
     Q(x__contains="true"),
     Q(x__gt="a"),
+    Q(x__in=["", "-"]) & ~Q(n__in=[0, 2]),
     ~Q(x__endswith="e"),
     Q(size=0),
     Q(size__lt=F("n")),
@@ -202,16 +263,86 @@ def test_a_page_is_filtered_as_its_records_are(
     assert fast == found()
 
 
+def test_a_case_gives_for_a_page_what_it_gives_for_each_object() -> None:
+    model = create(define(x=f.IntegerField(null=True)), [None, -4, 0, 1, 4, 9])
+    cases = [
+        Case(When(x__gt=4, then=1.0), When(x__gte=0, then=Sqrt("x")), default=0.5),  # a negative number has no root
+        Case(When(x__gt=100, then=1), When(LessThan(F("x"), 1), then="x")),
+        Case(When(Q(x__isnull=True) | Q(x__lt=100), then=1), default=2),
+    ]
+    for case in cases:
+        cased = model.objects.annotate(y=case).order_by("pk")
+        evaluate = model._storage().codec.evaluator(cased.query.annotations["y"])
+        assert list(cased.values_list("y", flat=True)) == list(map(evaluate, records(model)))
+
+
+THIRD = decimals.divide(1, 3)
+
+
+@pytest.mark.parametrize("is_distinct", [False, True])
 @pytest.mark.parametrize("aggregate", [kv.Count, kv.Sum, kv.Avg, kv.Min, kv.Max])
-def test_pages_add_up_as_their_values_do(aggregate: Any) -> None:
-    pages = [[None], [0, 5, None], [], [7, 0], [3]]
-    by_page = Accumulator(aggregate("x"))
-    by_value = Accumulator(aggregate("x"))
+@pytest.mark.parametrize(
+    "pages",
+    [
+        [[None], [0, 5, None], [], [7, 0], [3]],
+        [[0.1] * 10, [1e16, 1.0, -1e16]],
+        [[Decimal(f"{10**30}.01"), Decimal("1.0")], [Decimal("1.00"), Decimal(1)]],
+        [[THIRD, THIRD], [Decimal(1), THIRD]],
+    ],
+)
+def test_pages_add_up_as_their_values_do(pages: list[list[Any]], aggregate: Any, is_distinct: bool) -> None:
+    by_page = Accumulator(aggregate("x", distinct=is_distinct))
+    by_value = Accumulator(aggregate("x", distinct=is_distinct))
     for page in pages:
-        by_page.add_many(page)
+        by_page.add(page)
         for value in page:
-            by_value.add(value)
-        assert by_page.result() == by_value.result()
+            by_value.add([value])
+        assert repr(by_page.result()) == repr(by_value.result())
+
+
+def test_sums_keep_all_digits_and_round_floats_as_a_database_does() -> None:
+    model = define(x=f.DecimalField(max_digits=40, decimal_places=2), y=f.FloatField())
+    model.objects.bulk_create(model(x=f"{10**30}.01", y=0.1) for _ in range(10))
+    sums = model.objects.aggregate(x=kv.Sum("x"), y=kv.Sum("y"))
+    assert sums == {"x": Decimal(f"{10**31}.10"), "y": 0.9999999999999999}
+
+
+REPEATED_HOUR = datetime.datetime(2025, 10, 26, 2, tzinfo=ZoneInfo("Europe/Berlin"))
+
+
+@pytest.mark.parametrize("limit", [0, 1, 3, 1_000])
+@pytest.mark.parametrize("none_is_greatest", [False, True])
+@pytest.mark.parametrize("descends", [False, True])
+@pytest.mark.parametrize(
+    "values",
+    [
+        [3, -1, 0, 2**70, None],
+        [1.5, -0.0, 0.0, float("inf"), None, float("nan")],
+        [Decimal("1.0"), Decimal("1.00"), Decimal(-2), Decimal("NaN"), None],
+        ["b", "", "a\0", "\uffff", "\U00010000", None],
+        [NEW_YEAR, NEW_YEAR - NEW_YEAR.resolution, None],
+        [REPEATED_HOUR.replace(minute=30), REPEATED_HOUR.replace(minute=10, fold=1), REPEATED_HOUR],
+        [2, 1, 1.5, True, "a", [1], {"a": 1}, Json.NULL],
+    ],
+)
+def test_pages_are_sorted_as_the_bytes_of_their_values_are(
+    values: list[Any], descends: bool, none_is_greatest: bool, limit: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sorting, "PAGE_ROWS_MAX", 25)
+    first = Sort(Column("x", object), descends, none_is_greatest)
+    sorter: sorting.Sorter[int] = sorting.Sorter((first, Sort(Column("y", int), descends=True)), limit)
+    rows: list[Any] = []
+    # Each page has one more of the values, so the early ones suggest a kind of key that does not suit them all.
+    for count in range(1, len(values) + 1):
+        page = [{"x": values[at % count], "y": at % 3} for at in range(20)]
+        sorter.add(range(len(rows), len(rows) + len(page)), batches.RowBatch(page))
+        rows += page
+
+    def key(position: int) -> tuple[bytes, int]:
+        encoded = first.encoded(rows[position]["x"])
+        return inverted(encoded) if descends else encoded, -rows[position]["y"]
+
+    assert sorter.first_items() == sorted(range(len(rows)), key=key)[:limit]
 
 
 def test_a_group_shows_the_first_of_its_equal_values() -> None:

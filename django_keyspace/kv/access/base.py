@@ -37,8 +37,12 @@ class Access(ABC):
         """Return the time until an object expires: negative if it never does, and None if it does not exist."""
 
     @abstractmethod
-    def instance(self, record: bytes, deferred: Collection[str] = ()) -> Any:
-        """Return the object of a record. Deferred fields are read when they are used."""
+    def instance(self, record: bytes) -> Any:
+        """Return the object of a record."""
+
+    @abstractmethod
+    def instances(self, records: list[bytes], deferred: Collection[str]) -> list[Any]:
+        """Return the objects of a query's records. Deferred fields are read when they are used."""
 
     @abstractmethod
     def require_writable(self) -> None:

@@ -36,8 +36,11 @@ class StoreAccess(Access):
     def ttl_ms(self, key: bytes) -> Steps[int | None]:
         return ops.ttl(self.storage.database, self.storage.meta.record_key(key))
 
-    def instance(self, record: bytes, deferred: Collection[str] = ()) -> Any:
-        return self.storage.codec.instance(record, deferred)
+    def instance(self, record: bytes) -> Any:
+        return self.storage.codec.instance(record)
+
+    def instances(self, records: list[bytes], deferred: Collection[str]) -> list[Any]:
+        return self.storage.codec.instances(records, deferred)
 
     def require_writable(self) -> None:
         """There is no block that a write could escape."""

@@ -36,10 +36,16 @@ class TransactionAccess(Access):
     def ttl_ms(self, key: bytes) -> Steps[int | None]:
         return self.transaction.view.ttl(self.storage.meta.record_key(key))
 
-    def instance(self, record: bytes, deferred: Collection[str] = ()) -> Any:
-        obj = self.storage.codec.instance(record, deferred)
+    def instance(self, record: bytes) -> Any:
+        obj = self.storage.codec.instance(record)
         self.transaction.objects.note_read(obj)
         return obj
+
+    def instances(self, records: list[bytes], deferred: Collection[str]) -> list[Any]:
+        objs = self.storage.codec.instances(records, deferred)
+        for obj in objs:
+            self.transaction.objects.note_read(obj)
+        return objs
 
     def require_writable(self) -> None:
         self.transaction.require_open()

@@ -14,6 +14,8 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Collection, Iterable, Sequence
+from itertools import repeat
+from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final
 
 import msgpack
@@ -30,11 +32,12 @@ from django_keyspace.kv.codec.field_record import RULES_MARK, FieldRecord
 from django_keyspace.kv.codec.field_rules import FieldRules
 from django_keyspace.kv.codec.initial_values import initial_stored_value, stored_default
 from django_keyspace.kv.codec.loading import Loading
+from django_keyspace.kv.codec.partial_decoding import ABSENT, decode_entries
 from django_keyspace.kv.expressions import is_expression
 from django_keyspace.kv.fields import FieldPlan
 from django_keyspace.kv.key_layout import Index
 from django_keyspace.kv.meta_options import VERSION_NAME, Options
-from django_keyspace.kv.queries.terms import Readings, Row, Term, fields_of
+from django_keyspace.kv.queries.terms import Readings, Term, fields_of
 from django_keyspace.kv.records import Data, ModelState
 from django_keyspace.operations import Expire, value_too_large
 from django_keyspace.store.records.record import (
@@ -53,6 +56,7 @@ RECORD_TAG = int(ValueType.MSGPACK)
 ENTRY_TAG = int(ValueType.BYTES)
 UNSET: Final[Any] = sentinel("UNSET")
 """A timeout that was not given: a new object gets the model's, another keeps its deadline."""
+_payload_of_record: Final = itemgetter(slice(HEADER_BYTES, None))
 
 
 class Codec:
@@ -98,14 +102,43 @@ class Codec:
     def data_of_many(self, records: Sequence[bytes]) -> list[Data]:
         """Return :meth:`data_of` for each record. Fast path: all are unpacked as one array."""
         note_read(self.meta.label_lower, records)
-        array_header = b"\xdd" + len(records).to_bytes(4)  # msgpack's "array 32"
-        payloads = [record[HEADER_BYTES:] for record in records]
-        array = b"".join([array_header, *payloads])
         with contextlib.suppress(ValueError, msgpack.exceptions.UnpackException):
-            rows: list[Data] = msgpack.unpackb(array, strict_map_key=False)
+            rows: list[Data] = msgpack.unpackb(_as_array(records), strict_map_key=False)
             if set(map(type, rows)) == {dict}:
                 return rows
         return list(map(self.data_of, records))  # reports the damaged one
+
+    def stored_columns(self, records: Sequence[bytes], names: Sequence[str]) -> dict[str, list[Any]]:
+        """Return some fields of :meth:`current_data` for many records, as a list of stored values for each field."""
+        columns = self._decode_only(records, names)
+        if columns is None:
+            objects_data = list(map(self.up_to_date_data, self.data_of_many(records)))
+            return {name: list(map(itemgetter(name), objects_data)) for name in names}
+        note_read(self.meta.label_lower, records)
+        for name, column in columns.items():
+            if ABSENT in column:  # some objects are older than the field
+                plan = self.meta.plans[name]
+                column[:] = [self.default(plan) if value is ABSENT else value for value in column]
+        return columns
+
+    def _decode_only(self, records: Sequence[bytes], names: Sequence[str]) -> dict[str, list[Any]] | None:
+        """Decode some fields, and skip the others. Returns None if their values depend on the rest of an object.
+
+        That is so for custom fields, and for objects that have an earlier version or a field's former name.
+        """
+        if any(plan.name in names for plan in self.rules.plans):
+            return None
+        former_names = [former for former, current in self.fields.new_names.items() if current in names]
+        version_names = [] if self.meta.version == 1 else [VERSION_NAME]
+        columns = decode_entries(_as_array(records), (*names, *former_names, *version_names))
+        if columns is None:  # a record is damaged
+            return None
+        for name in former_names:
+            if columns.pop(name).count(ABSENT) < len(records):
+                return None
+        if version_names and columns.pop(VERSION_NAME).count(self.meta.version) < len(records):
+            return None
+        return columns
 
     def current_data(self, record: bytes) -> Data:
         """Return the data of a record as the model reads it: see :meth:`up_to_date_data`."""
@@ -171,15 +204,10 @@ class Codec:
         """Return the fields with a computed default for which a record has no value."""
         return self.meta.volatile_names.difference(self.renamed_data(record))
 
-    def row_reader(self, terms: Iterable[Term]) -> Callable[[Data], Row]:
-        """Return a function from data to the row that some terms need."""
-        columns = [(name, self.meta.plans[name].column) for name in fields_of(terms)]
-        return lambda data: {name: column(data[name]) for name, column in columns}
-
     def evaluator(self, term: Term) -> Callable[[Data], object]:
-        """Return a function that evaluates a term for data."""
-        read = self.row_reader([term])
-        return lambda data: term.evaluate(read(data))
+        """Return a function that evaluates a term for the data of one object."""
+        columns = [(name, self.meta.plans[name].column) for name in fields_of([term])]
+        return lambda data: term.evaluate({name: column(data[name]) for name, column in columns})
 
     def instance(self, record: bytes, deferred: Collection[str] = ()) -> Any:
         """Return the object of a record. Deferred fields are read when they are used.
@@ -196,8 +224,19 @@ class Codec:
             for name in deferred:
                 vars(obj).pop(name, None)
             return obj
-        # Fast path: fill the object's dict without calling __init__(). Values of a field's plain type need no
-        # conversion.
+        return self._plain_instance(record, data, deferred)
+
+    def instances(self, records: Sequence[bytes], deferred: Collection[str]) -> list[Any]:
+        """Return :meth:`instance` for each record. Deferred fields are not decoded, unless the site's code gets them."""
+        if not deferred or not self._loading.is_plain():
+            return [self.instance(record, deferred) for record in records]
+        names = [name for name in self.meta.plans if name not in deferred]
+        columns = self.stored_columns(records, names)
+        objects_data = [dict(zip(columns, values, strict=True)) for values in zip(*columns.values(), strict=True)]
+        return list(map(self._plain_instance, records, objects_data, repeat(deferred)))
+
+    def _plain_instance(self, record: bytes, data: Data, deferred: Collection[str]) -> Any:
+        """Fast path: fill an object's dict without calling ``__init__()``. Values of a plain type need no conversion."""
         obj = self.model.__new__(self.model)
         attributes = obj.__dict__
         for name, attname, plain_type, load in self._loaders:
@@ -331,6 +370,12 @@ class Codec:
         if expire == 0:
             raise InvalidArgument(f"The timeout {shown(timeout, 80)} would expire the object at once. Use delete().")
         return expire
+
+
+def _as_array(records: Sequence[bytes]) -> bytes:
+    """Return the payloads of some records as one msgpack array."""
+    array_header = b"\xdd" + len(records).to_bytes(4)  # msgpack's "array 32"
+    return b"".join([array_header, *map(_payload_of_record, records)])
 
 
 def have_same_form(first: object, second: object) -> bool:

@@ -1,64 +1,83 @@
-"""Decodes a page of records column by column, for ``Term.evaluate_many``.
+"""The batches for which ``Term.evaluate_many`` computes a term: a page of records, or the rows of groups.
 
-Fast path for scans: the loops over the objects then run in C, and a field is converted only if a term asks for it.
+A page is decoded column by column, and only in the fields that its terms read. The loops over its objects run in C.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import compress
 from operator import itemgetter
 from typing import Any, Final
 
 from django_keyspace.kv.codec.codec import Codec
-from django_keyspace.kv.queries.terms import Row, Term
+from django_keyspace.kv.fields import FieldPlan
+from django_keyspace.kv.queries.terms import Row, Term, fields_of
 from django_keyspace.kv.reads.text_prefilter import candidates
-from django_keyspace.kv.records import Data, Found
+from django_keyspace.kv.records import Found
 
 _BATCH_MIN: Final = 4
-"""The minimum number of records for which a batch pays off."""
+"""The minimum number of records for which testing a batch pays off."""
 _PREFILTER_MIN: Final = 16
 """The minimum number of records for which the text prefilter pays off."""
 
 
 class DecodedBatch:
-    """The data of some objects, as a ``Batch`` for terms."""
+    """Some fields of some objects. A field's stored values are converted when a term first asks for them."""
 
-    def __init__(self, codec: Codec, datas: list[Data]) -> None:
-        self._codec = codec
-        self._objects_data = datas
+    def __init__(self, plans: Mapping[str, FieldPlan], stored_columns: dict[str, list[Any]], length: int) -> None:
+        self._plans = plans
+        self._stored_columns = stored_columns
+        self._length = length
         self._columns: dict[str, list[Any]] = {}
 
     @classmethod
-    def of(cls, codec: Codec, records: list[Found]) -> DecodedBatch:
-        """Decode records."""
-        datas = codec.data_of_many(list(map(itemgetter(1), records)))
-        is_plain = codec.meta.version == 1 and not codec.fields.has_renames and not codec.rules.plans
-        return cls(codec, datas if is_plain else list(map(codec.up_to_date_data, datas)))
+    def of(cls, codec: Codec, records: list[Found], terms: Iterable[Term]) -> DecodedBatch:
+        """Decode the fields that some terms read."""
+        stored_columns = codec.stored_columns(list(map(itemgetter(1), records)), fields_of(terms))
+        return cls(codec.meta.plans, stored_columns, len(records))
 
     def __len__(self) -> int:
-        return len(self._objects_data)
+        return self._length
 
     def column(self, name: str) -> list[Any]:
         """Return the column values of a field."""
         if name not in self._columns:
-            try:
-                stored = list(map(itemgetter(name), self._objects_data))
-            except KeyError:  # some objects are older than the field
-                self._objects_data = list(map(self._codec.up_to_date_data, self._objects_data))
-                stored = list(map(itemgetter(name), self._objects_data))
-            self._columns[name] = self._codec.meta.plans[name].columns(stored)
+            self._columns[name] = self._plans[name].columns(self._stored_columns[name])
         return self._columns[name]
 
     def rows(self, names: Iterable[str]) -> list[Row]:
         """Return a row with some fields for each object."""
-        rows: list[Row] = [{} for _ in self._objects_data]
+        rows: list[Row] = [{} for _ in range(self._length)]
         for name in names:
             for row, value in zip(rows, self.column(name), strict=True):
                 row[name] = value
         return rows
 
-    def where(self, mask: Iterable[object]) -> DecodedBatch:
+    def where(self, mask: Sequence[object]) -> DecodedBatch:
         """Return the objects for which the mask is true."""
-        return DecodedBatch(self._codec, list(compress(self._objects_data, mask)))
+        stored_columns = {name: list(compress(column, mask)) for name, column in self._stored_columns.items()}
+        return DecodedBatch(self._plans, stored_columns, len(list(filter(None, mask))))
+
+
+class RowBatch:
+    """Rows that are already computed. Those of groups also have the results of their aggregates."""
+
+    def __init__(self, rows: list[Row]) -> None:
+        self._rows = rows
+
+    def __len__(self) -> int:
+        return len(self._rows)
+
+    def column(self, name: str) -> list[Any]:
+        """Return the column values of a field."""
+        return list(map(itemgetter(name), self._rows))
+
+    def rows(self, names: Iterable[str]) -> list[Row]:
+        """Return the rows, which have these fields among others."""
+        return self._rows
+
+    def where(self, mask: Sequence[object]) -> RowBatch:
+        """Return the rows for which the mask is true."""
+        return RowBatch(list(compress(self._rows, mask)))
 
 
 def matching(codec: Codec, condition: Term, records: list[Found]) -> list[Found]:
@@ -68,4 +87,4 @@ def matching(codec: Codec, condition: Term, records: list[Found]) -> list[Found]
     if len(records) < _BATCH_MIN:
         passes = codec.evaluator(condition)
         return [key_and_record for key_and_record in records if passes(codec.current_data(key_and_record[1]))]
-    return list(compress(records, condition.evaluate_many(DecodedBatch.of(codec, records))))
+    return list(compress(records, condition.evaluate_many(DecodedBatch.of(codec, records, [condition]))))

@@ -7,7 +7,7 @@ the plan's order stops at its last match, and does not depend on the rows beyond
 Guarding waits until the query has its answer. What an abandoned attempt has read would only cause a conflict.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
@@ -16,10 +16,11 @@ from typing import Final, NamedTuple
 from django_keyspace.kv.access.storage import Storage
 from django_keyspace.kv.access.view import Conditions, Pending, Row, Span, View
 from django_keyspace.kv.queries.terms import Order, Term
-from django_keyspace.kv.reads.batches import matching
+from django_keyspace.kv.reads.batches import DecodedBatch, matching
 from django_keyspace.kv.reads.first_deadline import note_found
 from django_keyspace.kv.reads.planner import QueryPlan
 from django_keyspace.kv.reads.query_state import LATEST, QueryState
+from django_keyspace.kv.reads.sorting import Sorter
 from django_keyspace.kv.records import Found
 from django_keyspace.kv.writes.computed_defaults import store_defaults
 from django_keyspace.operations import PAGE_ROWS_MAX
@@ -87,9 +88,12 @@ class GuardedReader:
         """Return the first matches, in the query's order."""
         yield from self._find_matches()
         self._state.when_answered(partial(self._guard, self._view.conditions))
-        if order := self._plan.presorted + self._plan.sort:
-            self._matches.sort(key=self._sort_key(order))
-        return self._matches[: self._limit]
+        order = self._plan.presorted + self._plan.sort
+        if not order or len(self._matches) <= 1:
+            return self._matches[: self._limit]
+        sorter: Sorter[Found] = Sorter(order, self._limit)
+        sorter.add_page(self._matches, self._storage.codec, self._matches)
+        return sorter.first_items()
 
     def count(self) -> Steps[int]:
         """Return the number of the first matches. Where an index decides which objects match, only that is guarded."""
@@ -259,18 +263,16 @@ class GuardedReader:
         if not plan.sort:
             return True
         # The source provides at most the beginning of the order, so all ties of the last needed match are read.
-        leading_values = self._sort_key(plan.presorted)
-        return leading_values(self._matches[-1]) != leading_values(self._matches[self._limit - 1])
+        return not self._tie(plan.presorted, self._matches[self._limit - 1], self._matches[-1])
 
-    def _sort_key(self, order: Order) -> Callable[[Found], list[bytes]]:
-        read_row = self._storage.codec.row_reader(sort.term for sort in order)
-
-        def sort_key(key_and_record: Found) -> list[bytes]:
-            _, record = key_and_record
-            row = read_row(self._storage.codec.current_data(record))
-            return [sort.key(row) for sort in order]
-
-        return sort_key
+    def _tie(self, order: Order, first: Found, second: Found) -> bool:
+        """Return whether two records have the same place in an order."""
+        batch = DecodedBatch.of(self._storage.codec, [first, second], [sort.term for sort in order])
+        for sort in order:
+            first_key, second_key = map(sort.encoded, sort.term.evaluate_many(batch))
+            if first_key != second_key:
+                return False
+        return True
 
 
 @dataclass

@@ -8,20 +8,22 @@ A ``Found`` is a pair of an object's key and its record. A *row* is a key in the
 records or of an index. Methods that return ``Steps`` yield operations to the store, and receive their results.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
 from itertools import chain
 from operator import itemgetter
 from typing import Final
 
 from django_keyspace.kv.access.storage import Storage
 from django_keyspace.kv.queries.lookups import joined
-from django_keyspace.kv.queries.terms import Order, Term
+from django_keyspace.kv.queries.terms import Term
 from django_keyspace.kv.reads.batches import matching
 from django_keyspace.kv.reads.planner import QueryPlan
 from django_keyspace.kv.reads.query_state import QueryState
 from django_keyspace.kv.reads.scan_warning import warn_if_scan_passes_limit
 from django_keyspace.kv.reads.scans import ScanReply, scan
-from django_keyspace.kv.records import Data, Found
+from django_keyspace.kv.reads.sorting import Sorter
+from django_keyspace.kv.records import Found
 from django_keyspace.kv.writes.computed_defaults import store_defaults
 from django_keyspace.operations import PAGE_ROWS_MAX
 from django_keyspace.operations.scan_questions import SMALL, UNLIMITED, KeysResult
@@ -34,9 +36,6 @@ _WHOLE_FIRST_ROWS: Final = 400
 """The same if all rows will be read. Most results then fit into one page, and repeating it in a held state costs little."""
 _LONG_WALK_ROWS: Final = 190
 """Beyond pages of this size, they grow twice as fast. That makes up for the call that ends a held state."""
-
-type _Sortable = tuple[list[bytes], Found]
-"""A record behind the values that it is sorted by."""
 
 
 class Matches:
@@ -127,41 +126,24 @@ class Matches:
         remains, ``plan.sort``, or if an object was written after the scan and may have moved.
         """
         order = self._plan.presorted + self._plan.sort
-        # Records stay in the source's order until there is a reason to sort. From then on, all of them are in `sortable`.
+        # Records stay in the source's order until there is a reason to sort. From then on, the sorter has them all.
         in_source_order: list[Found] = []
-        sortable: list[_Sortable] = []
+        sorter: Sorter[Found] | None = None
         while (page := (yield from self.next_page())) is not None:
             in_source_order += page
             has_moved_objects = bool(order) and bool(self.changed_since_scan)
             if self._plan.sort or has_moved_objects:
-                sortable += self._with_sort_keys(in_source_order, order)
+                sorter = sorter or Sorter(order, limit)
+                sorter.add_page(in_source_order, self._storage.codec, in_source_order)
                 in_source_order = []
-            if len(sortable) > 2 * limit + PAGE_ROWS_MAX:  # keep the memory in proportion to the result
-                sortable.sort(key=itemgetter(0))
-                del sortable[limit:]
-        if in_source_order:
-            return in_source_order[:limit]
-        sortable.sort(key=itemgetter(0))
-        return [key_and_record for _, key_and_record in sortable[:limit]]
+        return in_source_order[:limit] if sorter is None else sorter.first_items()
 
     def read_sorted_keys(self) -> Steps[list[bytes]]:
         """Load all matches, and return their keys in the query's order. Unlike :meth:`read_sorted`, this keeps no record."""
-        order = self._plan.presorted + self._plan.sort
-        sortable = []
+        sorter: Sorter[bytes] = Sorter(self._plan.presorted + self._plan.sort)
         while (page := (yield from self.next_page())) is not None:
-            sortable += [(sort_keys, key) for sort_keys, (key, _) in self._with_sort_keys(page, order)]
-        sortable.sort(key=itemgetter(0))
-        return [key for _, key in sortable]
-
-    def _with_sort_keys(self, records: list[Found], order: Order) -> list[_Sortable]:
-        read_row = self._storage.codec.row_reader(sort.term for sort in order)
-        sortable = []
-        for key_and_record in records:
-            _, record = key_and_record
-            row = read_row(self._storage.codec.current_data(record))
-            sort_keys = [sort.key(row) for sort in order]
-            sortable.append((sort_keys, key_and_record))
-        return sortable
+            sorter.add_page(map(itemgetter(0), page), self._storage.codec, page)
+        return sorter.first_items()
 
 
 class KeyWalk(Matches):
@@ -251,7 +233,7 @@ class Listing(Matches):
         self._scan_revision = reply.revision
         self._position = 0
         self._scanned_records = dict(zip(keys, records, strict=False))
-        self._branch_tests: dict[bytes, list[Callable[[Data], object]]] = {}
+        self._branch_conditions: dict[bytes, list[Term]] = {}
 
     @classmethod
     def of_all(
@@ -271,9 +253,9 @@ class Listing(Matches):
     def _note_branches(self, leaves: list[QueryPlan], keys_by_leaf: list[list[bytes]]) -> None:
         """Remember the conditions of the branches that have listed each object."""
         for leaf, keys in zip(leaves, keys_by_leaf, strict=True):
-            passes = self._storage.codec.evaluator(joined(*leaf.enforced, leaf.residual))
+            condition = joined(*leaf.enforced, leaf.residual)
             for key in keys:
-                self._branch_tests.setdefault(key, []).append(passes)
+                self._branch_conditions.setdefault(key, []).append(condition)
 
     def _is_newer_than_scan(self, record: bytes) -> bool:
         """Return whether a record may have been written after the scan."""
@@ -304,17 +286,22 @@ class Listing(Matches):
 
     def _matching(self, records: list[Found]) -> list[Found]:
         if self._plan.branches:
-            return list(filter(self._meets_its_branch, records))
+            return self._matching_their_branches(records)
         if not self._where.children:
             return records
         return matching(self._storage.codec, self._where, records)
 
-    def _meets_its_branch(self, key_and_record: Found) -> bool:
-        """Test an object against the branches that have listed it, since a union may have thousands."""
-        key, record = key_and_record
-        if self._is_newer_than_scan(record):  # it may meet another branch now
-            tests = [self._storage.codec.evaluator(self._where)]
-        else:
-            tests = self._branch_tests[key]
-        data = self._storage.codec.current_data(record)
-        return any(passes(data) for passes in tests)
+    def _matching_their_branches(self, records: list[Found]) -> list[Found]:
+        """Test each object against the branches that have listed it, since a union may have thousands."""
+        records_by_condition: defaultdict[Term, list[Found]] = defaultdict(list)
+        for found in records:
+            key, record = found
+            # An object that has changed may meet another branch now.
+            conditions = [self._where] if self._is_newer_than_scan(record) else self._branch_conditions[key]
+            for condition in conditions:
+                records_by_condition[condition].append(found)
+        matches: dict[bytes, bytes] = {}
+        for condition, listed in records_by_condition.items():
+            undecided = [found for found in listed if found[0] not in matches]
+            matches.update(matching(self._storage.codec, condition, undecided))
+        return [found for found in records if found[0] in matches]

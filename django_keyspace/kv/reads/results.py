@@ -2,8 +2,8 @@
 
 - A *term* is a resolved expression. It is *bound* once its subqueries, the time and the time zone are filled in. The
   *readings* hold the time and the time zone, so that all terms of a statement get the same.
-- A *row* is a dict of the field values that terms read. ``Rows`` pairs each with a ``Found``: its object's key and
-  record.
+- A *batch* has the field values that terms read, for a page of objects or for all groups (``batches.py``).
+- A *row* is a dict of those values for one group. ``Rows`` pairs each with a ``Found``: an object's key and record.
 - A *reduction* is the term of an aggregate. The row of a group has its result under the key ``reduction.slot``.
 - The *keys* of a grouping are the terms in which its objects agree, as in ``GROUP BY``.
 - A *run* is a stretch of an index whose entries have the same values (``groups.py``).
@@ -11,6 +11,8 @@
 
 import math
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from itertools import compress, repeat
+from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
 from django_keyspace.kv.access.base import Access
@@ -21,19 +23,33 @@ from django_keyspace.kv.queries.limits import check_size, resolved, too_deep
 from django_keyspace.kv.queries.lookups import Condition, is_impossible, joined
 from django_keyspace.kv.queries.query import Query
 from django_keyspace.kv.queries.results import named_row
-from django_keyspace.kv.queries.terms import Column, Constant, Order, Readings, Row, Sort, Term, fields_of, identity
-from django_keyspace.kv.reads.batches import DecodedBatch
+from django_keyspace.kv.queries.terms import (
+    Batch,
+    Column,
+    Constant,
+    Order,
+    Readings,
+    Row,
+    Sort,
+    Term,
+    fields_of,
+    identities,
+    identity,
+)
+from django_keyspace.kv.reads.batches import DecodedBatch, RowBatch
 from django_keyspace.kv.reads.cursor import open_cursor
 from django_keyspace.kv.reads.groups import Runs
 from django_keyspace.kv.reads.periods import with_date_ranges
 from django_keyspace.kv.reads.query_state import LATEST, QueryState, in_one_state
 from django_keyspace.kv.reads.scan_warning import warn_of_scan
+from django_keyspace.kv.reads.sorting import Sorter
 from django_keyspace.kv.records import Found
 from django_keyspace.operations.steps import Steps
 
 type Rows = list[tuple[Row, Found]]
-"""Rows, each with the record that it was read from; for a group, with its first record, if any was read."""
+"""The rows of groups, each with the group's first record, if any was read."""
 _NO_RECORD: Final[Found] = (b"", b"")
+_NO_VALUES: Final = RowBatch([])
 
 
 def _bind_terms(terms: Iterable[Term], readings: Readings) -> Steps[dict[Term, Term]]:
@@ -46,6 +62,13 @@ def _bind_terms(terms: Iterable[Term], readings: Readings) -> Steps[dict[Term, T
     except RecursionError:  # subqueries in subqueries
         raise too_deep() from None
     return bound
+
+
+class _Page(NamedTuple):
+    """What some results are built from: the record of each, and the values that its terms read."""
+
+    records: list[Found]
+    batch: Batch
 
 
 class _Merging(NamedTuple):
@@ -87,7 +110,6 @@ class Results:
         self._order = order
         self._selected = selected
         self._merging = merging
-        self._has_plain_objects = not selected and not query.merges_rows
         self._has_returned_groups = False
         if query.merges_rows:
             self.cursor = open_cursor(access, state, where)
@@ -138,8 +160,8 @@ class Results:
             _, values = yield from cls._in_one_state(access, query, readings, lambda run: run.next_chunk(math.inf))
             return values
         # Making an object sends signals, so it waits until the query can no longer start again.
-        results, items = yield from cls._in_one_state(access, query, readings, cls._all_items)
-        return results._build_results(items)
+        results, pages = yield from cls._in_one_state(access, query, readings, cls._all_pages)
+        return [obj for page in pages for obj in results._build_results(page)]
 
     @classmethod
     def matches(
@@ -186,18 +208,14 @@ class Results:
 
     def next_page(self) -> Steps[list[Any] | None]:
         """Return the next results, which may be none; None at the end."""
-        items = yield from self._next_items()
-        return None if items is None else self._build_results(items)
+        page = yield from self._read_page(self._selected)
+        return None if page is None else self._build_results(page)
 
-    def _next_items(self) -> Steps[list[Any] | None]:
-        """Return what the next results are built from: records for plain objects, and otherwise ``Rows``."""
-        return self.cursor.next_page() if self._has_plain_objects else self._next_rows(self._selected)
-
-    def _all_items(self) -> Steps[list[Any]]:
-        items = []
-        while (page := (yield from self._next_items())) is not None:
-            items += page
-        return items
+    def _all_pages(self) -> Steps[list[_Page]]:
+        pages = []
+        while (page := (yield from self._read_page(self._selected))) is not None:
+            pages.append(page)
+        return pages
 
     def next_chunk(self, size: float) -> Steps[list[Any]]:
         """Return at least ``size`` results, or all that remain."""
@@ -209,52 +227,65 @@ class Results:
             chunk += page
         return chunk
 
-    def _build_results(self, items: list[Any]) -> list[Any]:
-        """Turn records or rows into what the caller gets: objects, flat values, dicts, tuples or named tuples."""
+    def _build_results(self, page: _Page) -> list[Any]:
+        """Turn a page into what the caller gets: objects, flat values, dicts, tuples or named tuples."""
         query = self._query
-        if self._has_plain_objects:
-            deferred = query.deferred_fields()
-            return [self._access.instance(record, deferred) for _, record in items]
-        rows: Rows = items
-        names = tuple(name for name, _ in query.selected())
-        outputs = [query.resolver.output(term).evaluate for term in self._selected]
+        if query.shape == "object":
+            return self._build_objects(page)
+        columns = self._output_columns(page.batch)
         if query.shape == "flat":
-            return [outputs[0](row) for row, _ in rows]
-        tuples = [tuple([output(row) for output in outputs]) for row, _ in rows]
+            return columns[0]
+        tuples = _transposed(columns, len(page.batch))
+        if query.shape == "tuple":
+            return tuples
+        names = tuple(name for name, _ in query.selected())
         if query.shape == "dict":
-            return [dict(zip(names, values, strict=True)) for values in tuples]
-        if query.shape != "object":
-            return tuples if query.shape == "tuple" else [named_row(names, values) for values in tuples]
-        deferred = query.deferred_fields()
-        objs = [self._access.instance(record, deferred) for _, (_, record) in rows]
-        for obj, values in zip(objs, tuples, strict=True):
-            for name, value in zip(names, values, strict=True):
-                setattr(obj, name, value)
+            return list(map(dict, map(zip, repeat(names), tuples)))
+        return [named_row(names, values) for values in tuples]
+
+    def _build_objects(self, page: _Page) -> list[Any]:
+        columns = self._output_columns(page.batch)
+        deferred = self._query.deferred_fields()
+        objs = self._access.instances(list(map(itemgetter(1), page.records)), deferred)
+        if columns:
+            for (name, _), column in zip(self._query.selected(), columns, strict=True):
+                for obj, value in zip(objs, column, strict=True):
+                    setattr(obj, name, value)
         return objs
 
-    def _read(self, terms: Sequence[Term]) -> Steps[Rows | None]:
-        page = yield from self.cursor.next_page()
-        read = self._storage.codec.row_reader(terms)
-        return None if page is None else [(read(self._storage.codec.current_data(pair[1])), pair) for pair in page]
+    def _output_columns(self, batch: Batch) -> list[list[Any]]:
+        """Return the values of each selected term, as users see them."""
+        return [self._query.resolver.output(term).evaluate_many(batch) for term in self._selected]
 
-    def _next_rows(self, terms: Sequence[Term]) -> Steps[Rows | None]:
-        """Return the next rows of the result, with the values that ``terms`` read; None at the end.
+    def _read_page(self, terms: Sequence[Term]) -> Steps[_Page | None]:
+        """Return the next page of the result, with the values that ``terms`` read; None at the end.
 
-        Without grouping or ``distinct()``, that is the cursor's next page. Otherwise the first call returns all groups,
-        which are filtered by ``having``, sorted and sliced here.
+        Without grouping or ``distinct()``, that is the cursor's next page. Otherwise the first call returns all groups.
         """
-        if self._merging is None:
-            return (yield from self._read(terms))
-        if self._has_returned_groups:
+        if self._merging is not None:
+            if self._has_returned_groups:
+                return None
+            self._has_returned_groups = True
+            rows = yield from self._merged_rows(self._merging, terms)
+            return _Page(list(map(itemgetter(1), rows)), _batch_of(rows))
+        records = yield from self.cursor.next_page()
+        if records is None:
             return None
-        self._has_returned_groups = True
+        if not terms and self._query.shape == "object":  # an object decodes its own record
+            return _Page(records, _NO_VALUES)
+        return _Page(records, DecodedBatch.of(self._storage.codec, records, terms))
+
+    def _merged_rows(self, merging: _Merging, terms: Sequence[Term]) -> Steps[Rows]:
+        """Return the rows of the groups: filtered by ``having``, sorted and sliced."""
         query = self._query
-        group_keys, having, visible = self._merging
+        group_keys, having, visible = merging
         rows = yield from self._groups(group_keys, [*terms, *visible, *(sort.term for sort in self._order), having])
-        rows = [row_and_record for row_and_record in rows if having.evaluate(row_and_record[0])]
+        rows = list(compress(rows, having.evaluate_many(_batch_of(rows))))
         # Groups that tie in the requested order are sorted by their keys.
         order = self._order if query.group_by is None else (*self._order, *map(Sort, group_keys))
-        rows.sort(key=lambda row_and_record: [sort.key(row_and_record[0]) for sort in order])
+        sorter: Sorter[tuple[Row, Found]] = Sorter(order)
+        sorter.add(rows, _batch_of(rows))
+        rows = sorter.first_items()
         # This is values() with both aggregates and distinct().
         if query.distinct and query.group_by is not None and query.columns is not None:
             rows = _distinct(rows, visible)  # groups may differ only in terms that are not shown
@@ -355,8 +386,8 @@ class Results:
 
     def _count(self) -> Steps[int]:
         """Return the number of results."""
-        if self._query.merges_rows:
-            return len((yield from self._next_rows([])) or ())
+        if self._merging is not None:
+            return len((yield from self._merged_rows(self._merging, [])))
         return (
             yield from open_cursor(self._access, self._state, self.where, (), self._query.low, self._query.high).count()
         )
@@ -368,23 +399,18 @@ class Results:
         their own. That is used if all aggregates have one. Otherwise one pass feeds them all: with the pages of objects
         or, if the query is grouped or distinct, with its merged rows.
         """
-        row = Row()
         if all(map(self._has_shortcut, reductions)):
+            row = Row()
             for reduction in reductions:
                 row[reduction.slot] = yield from (
                     self._count() if isinstance(reduction.aggregate, Count) else self._read_min_or_max(reduction)
                 )
-        elif not self._query.merges_rows:
-            totals = Totals(reductions)
-            while (page := (yield from self.cursor.next_page())) is not None:
-                totals.add_many(DecodedBatch.of(self._storage.codec, page))
-            row = totals.results()
-        else:
-            totals = Totals(reductions)
-            for values, _ in (yield from self._next_rows([reduction.children[0] for reduction in reductions])) or ():
-                totals.add(values)
-            row = totals.results()
-        return row
+            return row
+        totals = Totals(reductions)
+        arguments = [reduction.children[0] for reduction in reductions]
+        while (page := (yield from self._read_page(arguments))) is not None:
+            totals.add(page.batch)
+        return totals.results()
 
     def _has_shortcut(self, reduction: Reduction) -> bool:
         """Return True for a count of all objects, and for ``Min`` or ``Max`` of an indexed field.
@@ -425,59 +451,56 @@ class Results:
         return storage.codec.evaluator(column)(storage.codec.current_data(record))
 
 
-class _Group(NamedTuple):
-    first_row: Row
-    first_record: Found
-    totals: Totals
-
-
 class _Groups:
     """Sorts loaded objects into groups, and keeps the running totals of each."""
 
     def __init__(self, storage: Storage, keys: list[Term], terms: list[Term]) -> None:
         self._storage = storage
         self._keys = keys
-        self._reductions = reductions_of(terms)
-        self._compute_row = storage.codec.row_reader(keys + terms)
-        self._groups: dict[Hashable, _Group] = {}
+        self._terms = keys + terms
+        self._totals = Totals(reductions_of(terms))
+        self._first_objects: dict[Hashable, tuple[Row, Found]] = {}
 
     def add(self, page: list[Found]) -> None:
-        """Add a page of ``(key, record)`` pairs to their groups.
+        """Add a page of ``(key, record)`` pairs to their groups."""
+        batch = DecodedBatch.of(self._storage.codec, page, self._terms)
+        group_ids = _ids_by(self._keys, batch)
+        if not all(map(self._first_objects.__contains__, group_ids)):
+            self._open_groups(page, batch, group_ids)
+        self._totals.add_to_groups(batch, group_ids)
 
-        A group's *row* has the values of the query's keys and terms. A new group computes it from its first record.
-        """
-        batch = DecodedBatch.of(self._storage.codec, page)
-        # A group's id is the tuple of its key values, made hashable. Without keys, all records form one group.
-        columns = [_identities(term.evaluate_many(batch)) for term in self._keys]
-        group_ids = list(zip(*columns, strict=True)) if columns else [()] * len(page)
-        # Map each group id to its first pair in the page, without a loop in Python. A dict keeps the last value of a
-        # repeated key, so both lists are reversed.
-        first_records = dict(zip(reversed(group_ids), reversed(page), strict=True))
-        # Visit each group once, in the order of its first appearance.
-        for group_id in dict.fromkeys(group_ids):
-            if group_id not in self._groups:
-                _, record = first_records[group_id]
-                row = self._compute_row(self._storage.codec.current_data(record))
-                self._groups[group_id] = _Group(row, first_records[group_id], Totals(self._reductions))
-        if self._reductions:
-            for group_id, row in zip(group_ids, batch.rows(fields_of(self._reductions)), strict=True):
-                self._groups[group_id].totals.add(row)
+    def _open_groups(self, page: list[Found], batch: Batch, group_ids: list[Hashable]) -> None:
+        """Note the first object of each new group, whose values the group shows."""
+        # A dict keeps the last value of a repeated key, so the page is read backwards.
+        first_positions = dict(zip(reversed(group_ids), reversed(range(len(page))), strict=True))
+        is_first = [False] * len(page)
+        for group_id, position in first_positions.items():
+            is_first[position] = group_id not in self._first_objects
+        rows = batch.where(is_first).rows(fields_of(self._terms))
+        first_objects = zip(rows, compress(page, is_first), strict=True)
+        self._first_objects.update(zip(compress(group_ids, is_first), first_objects, strict=True))
 
     def rows(self) -> Rows:
-        return [(group.first_row | group.totals.results(), group.first_record) for group in self._groups.values()]
+        """Return the groups in the order in which they first occurred."""
+        return [(row | self._totals.results(group_id), found) for group_id, (row, found) in self._first_objects.items()]
+
+
+def _batch_of(rows: Rows) -> RowBatch:
+    return RowBatch(list(map(itemgetter(0), rows)))
+
+
+def _transposed(columns: Sequence[list[Any]], length: int) -> list[Any]:
+    """Return a tuple for each position in some columns, of which there may be none."""
+    return list(zip(*columns, strict=True)) if columns else [()] * length
+
+
+def _ids_by(terms: Sequence[Term], batch: Batch) -> list[Hashable]:
+    """Return an id for each object. Objects have equal ids if they agree in all terms."""
+    columns = [identities(term.evaluate_many(batch)) for term in terms]
+    return columns[0] if len(columns) == 1 else _transposed(columns, len(batch))
 
 
 def _distinct(rows: Rows, visible: Sequence[Term]) -> Rows:
     """Return one row for each combination of the visible values, in the order in which these first occur."""
-    by_values = {}
-    for row, record in rows:
-        values = [term.evaluate(row) for term in visible]
-        by_values[identity(values)] = row, record
-    return list(by_values.values())
-
-
-def _identities(values: list[Any]) -> Iterable[Hashable]:
-    """Return a key of a dict for each value. Collections may be unhashable, and True would count as 1."""
-    types = set(map(type, values))
-    needs_identity = any(issubclass(kind, dict | list | tuple | bool) for kind in types)
-    return map(identity, values) if needs_identity else values
+    rows_by_id = dict(zip(_ids_by(visible, _batch_of(rows)), rows, strict=True))
+    return list(rows_by_id.values())
