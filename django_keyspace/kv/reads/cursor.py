@@ -39,6 +39,8 @@ _COMPARED_ROWS_MAX: Final = 16 * SMALL
 """If all rows of a plan will be read, rivals are counted up to this size to find the smallest."""
 _STREAMED_ROWS_MAX: Final = 5 * FIRST_ROWS
 """The largest page of ``iterator()``, which keeps its memory small."""
+_LOADED_OFFSET_MAX: Final = PAGE_ROWS_MAX
+"""Up to this many objects before a slice are loaded if a cached value needs their deadlines."""
 
 
 class Cursor:
@@ -154,7 +156,7 @@ class Cursor:
             if plan.sort or may_need_sorting:
                 self._position = self._high
                 sorted_records = yield from self._matches.read_sorted(self._high)
-                return sorted_records[self._low :]
+                return self._skip(sorted_records, self._low)
 
         page = yield from self._matches.next_page()
         if page is None:
@@ -162,14 +164,36 @@ class Cursor:
         start = max(self._low - self._position, 0)
         stop = self._high - self._position
         self._position += len(page)
-        return page[start:stop]
+        return self._skip(page[:stop], start)
 
     def _read_whole_slice(self, plans: list[QueryPlan]) -> Steps[list[Found]]:
-        reader = Slice(self.storage, self._state, self._where, self._low, self._high)
+        offset = yield from self._offset_without_loading(plans[0])
+        reader = Slice(self.storage, self._state, self._where, offset, self._high)
         if self._order and any(plan.is_ordered for plan in plans):
-            return (yield from reader.read_by_best(plans))
-        plan = yield from self._choose_plan(plans)
-        return (yield from reader.read_by(plan))
+            records = yield from reader.read_by_best(plans)
+        else:
+            plan = yield from self._choose_plan(plans)
+            records = yield from reader.read_by(plan)
+        return self._skip(records, self._low - offset)
+
+    def _offset_without_loading(self, plan: QueryPlan) -> Steps[int]:
+        """Return how many of the objects before the slice may be skipped unseen.
+
+        If one of them expires, the slice moves, so a cached value has to expire too. Their records have the deadlines.
+        If those are too many to load, the value expires with the first of all the plan's rows, which may be too early.
+        """
+        if not self._low or not needs_deadlines(self.storage.meta):
+            return self._low
+        if self._low > _LOADED_OFFSET_MAX and (yield from expire_with_plan(self.storage, plan)):
+            return self._low
+        return 0
+
+    def _skip(self, records: list[Found], count: int) -> list[Found]:
+        """Return records without the first ones, which lie before the slice. A cached value still expires with those."""
+        if not count:
+            return records
+        note_found(self.storage, records[:count])
+        return records[count:]
 
     def all(self, enough: int | None = None) -> Steps[list[Found]]:
         """Return all remaining records, or those up to the page that passes ``enough``."""
@@ -318,7 +342,7 @@ class _GuardedCursor(Cursor):
                 smallest, _ = yield from cheapest(self.storage, rivals, SMALL)
             plan = smallest or ordered_plan
         records = yield from self._reader(plan, state).read()
-        return records[self._low :]
+        return self._skip(records, self._low)
 
 
 def open_cursor(

@@ -1,6 +1,6 @@
-"""Lets a cached value expire with the objects that a query has only counted. Expiry is no write, so it invalidates no tag.
+"""Lets a cached value expire with the objects that a query has only counted or skipped.
 
-A node of 0.20.0 cannot tell the first deadline. A query then loads the objects.
+Expiry is no write, so it invalidates no tag. A node of 0.20.0 cannot tell the first deadline. A query then loads the objects.
 """
 
 from django_keyspace.backend.tagging.computations import expire_at
