@@ -21,6 +21,7 @@ from django_keyspace.operations import BLOCKS, BY_KEY, OPERATIONS, Call, named_k
 from django_keyspace.operations.collections import is_brief
 from django_keyspace.operations.provisional import Claim, TermReport
 from django_keyspace.operations.results import Members
+from django_keyspace.store.records.tag_records import UNCOUNTED_KEY
 
 logger = logging.getLogger("django_keyspace.node")
 
@@ -440,8 +441,9 @@ def _are_small_blocks(calls: list[Call]) -> bool:
             key_count += len(conditions)
             unchecked_calls += call[-1]
         elif name in BY_KEY or is_brief(call):
-            # A call that names no key counts as one.
-            keys_in_call = len(named_keys(call) or ()) or 1
+            keys = named_keys(call) or ()
+            # UNCOUNTED_KEY has no record. A call that names no other key counts as one.
+            keys_in_call = len(keys) - (UNCOUNTED_KEY in keys) or 1
             key_count += keys_in_call
             copied_or_returned_records += keys_in_call if name in _COSTLY_OPERATIONS else 0
         else:

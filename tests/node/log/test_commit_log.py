@@ -4,12 +4,16 @@ import asyncio
 import time
 from collections.abc import Sequence
 from typing import Any
+from unittest import mock
 
 import pytest
+from django.core.cache import cache
 
 from django_keyspace.exceptions import LockTimeout, NoSpace, Overloaded, StorageError
 from django_keyspace.node.log.commit_log import GROUPS_MAX, LocalLog
 from django_keyspace.node.settings.runtime_settings import GROUP_CALLS_MAX
+from django_keyspace.operations.steps import run_steps
+from django_keyspace.store.records.tag_records import UNCOUNTED_KEY
 
 
 class FakeStore:
@@ -191,6 +195,17 @@ async def test_single_client_writes_without_waiting_for_the_next_iteration() -> 
     assert log.write_at_once(SET, 10, 1) == [store.refusal]
     assert groups == [1, 1, 1]
     assert (len(store.here), log.pending_calls) == (2, 0)
+
+
+@pytest.mark.usefixtures("no_group_is_slow")
+async def test_a_lock_is_acquired_inline_but_two_records_are_not_returned() -> None:
+    log = LocalLog(QuickStore(), asyncio.get_running_loop(), may_write_inline=True)
+    log.write_at_once(SET, 10, 1)
+    send = mock.Mock(return_value=(False, 0))  # the lock is held
+    run_steps(cache.lock("export", timeout=30)._try_acquire(b"owner"), send)
+    (acquisition,) = send.call_args.args
+    assert log.write_at_once(acquisition, 10, 1) == ["did atomic"]
+    assert log.write_at_once(("atomic", [], [SET, ("get_many", 0, [b"a", b"b", UNCOUNTED_KEY])]), 10, 1) is None
 
 
 @pytest.mark.usefixtures("no_group_is_slow")
