@@ -90,9 +90,10 @@ class Writer(WritePlanner):
         if isinstance(self.access, TransactionAccess):
             return (yield from self._add_to_transaction(self.access.transaction, [key for key, _ in records]))
         state = yield from self.storage.schema.for_writing()
-        writes = yield from self._plan_writes(state, list(records))
         if part_size is not None:
-            return (yield from self._run_in_parts(state, writes, part_size))
+            parts = yield from self._plan_parts(state, list(records), part_size)
+            return (yield from self._write_parts(state, parts))
+        writes = yield from self._plan_writes(state, list(records))
         if not writes:
             return 0
         # Nothing needs to be read first: the conditions of the commit check the assumed owners.
@@ -176,7 +177,11 @@ class Writer(WritePlanner):
                 progress.done += yield from self._commit(state, writes, Turns(self.storage.database), may_split=True)
         return progress.done
 
-    def _run_in_parts(self, state: IndexState, writes: list[Write], size: int) -> Steps[int]:
+    def _plan_parts(
+        self, state: IndexState, records: list[tuple[bytes, bytes | None]], size: int
+    ) -> Steps[list[list[Write]]]:
+        """Plan and check all writes, and return them in parts of at most ``size`` objects."""
+        writes = yield from self._plan_writes(state, records)
         parts = list(_split_into_parts(writes, size))
         if len(parts) > 1:
             # A taken key or unique value must be found before the first part is written.
@@ -184,7 +189,7 @@ class Writer(WritePlanner):
             parts = list(_split_into_parts(writes, size))
         else:
             self._assign_owners(state, writes, {})
-        return (yield from self._write_parts(state, parts))
+        return parts
 
     def _plan_writes(self, state: IndexState, records: list[tuple[bytes, bytes | None]]) -> Steps[list[Write]]:
         """Plan the writes by the believed records. A refusal counts only if the current records cause it too."""
@@ -201,6 +206,7 @@ class Writer(WritePlanner):
         with partial_write(self.storage) as progress:
             for part in parts:
                 progress.done += yield from self._commit(state, part, Turns(self.storage.database), may_split=True)
+                part.clear()  # the objects now have their records, so the payloads would be second copies
         return progress.done
 
     def _refresh_writes(
