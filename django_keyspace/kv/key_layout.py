@@ -30,6 +30,7 @@ equal values.
 
 import copy
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from decimal import Decimal
 from itertools import repeat
 from operator import itemgetter
 from typing import Any, Final, Self
@@ -113,13 +114,14 @@ class Index:
     def entries(self, objects_data: Sequence[Mapping[str, Any]], keys: Sequence[bytes]) -> list[bytes]:
         """Return what :meth:`entry` gives for each of many objects, leaving out those that have no entry.
 
-        Fast path: if no value needs a conversion, as with integers and text, each distinct one is encoded once, and the
-        entries are joined column by column.
+        Fast path: if all values have their field's type, each distinct one is encoded once, and the entries are joined
+        column by column.
         """
         parts: list[Iterable[bytes]] = [repeat(self.prefix)]
         for plan in self.plans:
-            column = list(map(itemgetter(plan.name), objects_data))
-            if plan.plain is float or set(map(type, column)) != {plan.plain}:
+            column = plan.columns(list(map(itemgetter(plan.name), objects_data)))
+            may_be_nan = plan.kind in (float, Decimal)
+            if may_be_nan or set(map(type, column)) != {plan.kind}:
                 return list(filter(None, map(self.entry, objects_data, keys)))
             distinct = set(column)
             encoded = dict(zip(distinct, map(ENCODERS[plan.kind], distinct), strict=True))

@@ -263,6 +263,16 @@ def test_a_page_is_filtered_as_its_records_are(
     assert fast == found()
 
 
+def test_an_integer_becomes_the_decimal_that_its_text_would() -> None:
+    for number in (0, -7, 10**40):
+        assert repr(functions.cast(Decimal, number)) == repr(functions.cast(Decimal, str(number)))
+
+
+def test_json_text_equals_only_the_same_text() -> None:
+    model = create(define(x=f.JSONField()), [{"a": each} for each in ("1", 1, True, ["1"], {"1": "1"}, None)])
+    assert [each.x for each in model.objects.filter(x__a="1")] == [{"a": "1"}]
+
+
 def test_a_case_gives_for_a_page_what_it_gives_for_each_object() -> None:
     model = create(define(x=f.IntegerField(null=True)), [None, -4, 0, 1, 4, 9])
     cases = [
@@ -364,6 +374,10 @@ def test_a_group_shows_the_first_of_its_equal_values() -> None:
         (f.TextField, ["", "a\0b", "é", LONG]),
         (f.FloatField, [0.0, -0.0, 1.5]),
         (f.FloatField, [float("nan")]),
+        (f.DecimalField, ["1.0", "NaN"]),
+        (f.DateTimeField, ["2025-01-01T02:00:00+00:00", "2025-01-01T04:00:00+02:00", "2025-01-01"]),
+        (f.TimeField, ["10:00:00", "10:00:00+02:00"]),
+        (f.UUIDField, ["0" * 32, "f" * 32]),
     ],
 )
 def test_index_entries_hold_the_ordered_values(field_class: Any, stored: list[Any], is_unique: bool) -> None:

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from django_keyspace.kv.codec.codec import Codec
 from django_keyspace.kv.fields import FieldPlan
+from django_keyspace.kv.queries.lookups import operands
 from django_keyspace.kv.queries.terms import Row, Term, fields_of
 from django_keyspace.kv.reads.text_prefilter import candidates
 from django_keyspace.kv.records import Found
@@ -87,4 +88,13 @@ def matching(codec: Codec, condition: Term, records: list[Found]) -> list[Found]
     if len(records) < _BATCH_MIN:
         passes = codec.evaluator(condition)
         return [key_and_record for key_and_record in records if passes(codec.current_data(key_and_record[1]))]
-    return list(compress(records, condition.evaluate_many(DecodedBatch.of(codec, records, [condition]))))
+    batch = DecodedBatch.of(codec, records, [condition])
+    mask = None
+    for required in operands(condition):
+        if mask is not None:  # each condition sees only the objects that have met the earlier ones
+            batch = batch.where(mask)
+        mask = required.evaluate_many(batch)
+        records = list(compress(records, mask))
+        if not records:
+            break
+    return records
