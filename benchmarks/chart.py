@@ -1,4 +1,4 @@
-"""Draw the chart of results.md: ``python benchmarks/chart.py CALLS.json > docs/_static/speed.svg``."""
+"""Draw the chart of results.md: ``python benchmarks/chart.py FEATURES.json > docs/_static/speed.svg``."""
 
 import json
 import sys
@@ -7,16 +7,17 @@ from pathlib import Path
 if __name__ == "__main__":
     sys.path[0] = str(Path(__file__).resolve().parent.parent)
 
+from benchmarks.figures import median
 from benchmarks.peers import TITLES
 
-CALLS = ("get a page of 60 kB", "get a session", "incr", "set a new page")
+CALLS = ("cache get, 60 kB of HTML", "cache get, small dict", "cache incr", "cache set, 60 kB of HTML")
 BACKENDS = ("folder", "node", "memcached", "vcache", "redis")
 OURS = ("folder", "node")
 PANEL_WIDTH, PANEL_HEIGHT, LABEL_WIDTH, BAR_WIDTH, ROW_HEIGHT = 380, 150, 110, 210, 21
 
 
-def draw(figures: dict[str, dict[str, float]]) -> str:
-    """Return an SVG with one panel of bars for each call, from the output of ``calls.py --json``."""
+def draw(figures: dict[str, dict[str, list[float]]]) -> str:
+    """Return an SVG with one panel of bars for each call, from the output of ``features.py --json``."""
     width, height = 2 * PANEL_WIDTH, 2 * PANEL_HEIGHT + 40
     parts = [
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {width} {height}" width="{width}" '
@@ -26,7 +27,7 @@ def draw(figures: dict[str, dict[str, float]]) -> str:
     ]
     for place, call in enumerate(CALLS):
         left, top = place % 2 * PANEL_WIDTH + 10, place // 2 * PANEL_HEIGHT + 52
-        row = {name: figures[call][name] for name in BACKENDS if name in figures[call]}
+        row = {name: median(figures[call][name]) for name in BACKENDS if name in figures[call]}
         parts.append(f'<text x="{left}" y="{top}" font-weight="bold">{call}</text>')
         for line, (name, figure) in enumerate(row.items(), 1):
             x, y, length = left + LABEL_WIDTH, top + line * ROW_HEIGHT, round(figure / max(row.values()) * BAR_WIDTH)

@@ -1,4 +1,4 @@
-"""The benchmarks of single calls and of a whole site run, and the chart shows their figures."""
+"""The benchmarks of backups, of workers and of a whole site run."""
 
 import json
 import os
@@ -8,11 +8,10 @@ import subprocess
 import sys
 from pathlib import Path
 from typing import Any
-from xml.etree import ElementTree
 
 import pytest
 
-from benchmarks import chart, hosts, servers
+from benchmarks import hosts, servers
 
 FOLDER = Path(__file__).resolve().parents[2] / "benchmarks"
 SHORT = ("--workers=1", "--warm=10", "--seconds=0.1")
@@ -25,18 +24,6 @@ def run(program: str, folder: Path, *flags: str) -> Any:
     done = subprocess.run(command, capture_output=True, text=True, timeout=120)
     assert done.returncode == 0, done.stderr
     return json.loads(result.read_text())
-
-
-def test_calls_and_their_chart(tmp_path: Path) -> None:
-    found = run("calls.py", tmp_path, "--quick", "--only=folder,node")
-    assert all(row["folder"] > 0 and row["node"] > 0 for row in found.values())
-    texts = [element.text for element in ElementTree.fromstring(chart.draw(found))]
-    assert f"{found['incr']['node']:,.0f}" in texts
-
-
-def test_async_calls(tmp_path: Path) -> None:
-    found = run("calls.py", tmp_path, "--quick", "--async", "--only=folder")
-    assert found["aincr"]["folder"] > 0
 
 
 @pytest.mark.skipif(not shutil.which("redis-server"), reason="redis-server is not installed")
@@ -52,11 +39,6 @@ def test_follower(tmp_path: Path) -> None:
 def test_checkpoints(tmp_path: Path) -> None:
     found = run("checkpoints.py", tmp_path, "--writes=20")
     assert all(us > 0 for row in found.values() for us, _ in row.values())
-
-
-def test_tags(tmp_path: Path) -> None:
-    found = run("tags.py", tmp_path, "--quick", "--only=folder")
-    assert all(figure > 0 for row in found.values() for figure in row.values())
 
 
 def test_many_workers(tmp_path: Path) -> None:
