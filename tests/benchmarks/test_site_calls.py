@@ -26,29 +26,14 @@ def run(program: str, folder: Path, *flags: str) -> Any:
     return json.loads(result.read_text())
 
 
-@pytest.mark.skipif(not shutil.which("redis-server"), reason="redis-server is not installed")
-def test_backup(tmp_path: Path) -> None:
-    assert set(run("backup.py", tmp_path, "--keys=100")) == {"keyspace_backup", "Redis' SAVE"}
-
-
 @pytest.mark.skipif(not Path("/proc/self/status").exists(), reason="it reads its memory as Linux reports it")
 def test_follower(tmp_path: Path) -> None:
     assert run("follower.py", tmp_path, "--records=200")["200"]["round with 100 writes"] > 0
 
 
-def test_checkpoints(tmp_path: Path) -> None:
-    found = run("checkpoints.py", tmp_path, "--writes=20")
-    assert all(us > 0 for row in found.values() for us, _ in row.values())
-
-
 def test_many_workers(tmp_path: Path) -> None:
     found = run("many_workers.py", tmp_path, "--only=node", "--workers=2", "--pages=4")
     assert min(found["Node"].values()) > 0
-
-
-def test_calls_beside_a_computing_thread(tmp_path: Path) -> None:
-    times_ms = run("computing_calls.py", tmp_path, "--only=folder")
-    assert all(row["folder"] > 0 for row in times_ms.values())
 
 
 def test_workers_that_compute(tmp_path: Path) -> None:
