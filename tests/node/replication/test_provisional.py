@@ -5,8 +5,8 @@ from typing import Any
 import pytest
 
 from django_keyspace.node.raft import AppendResponse, from_wire
+from django_keyspace.operations import provisional as claims
 from django_keyspace.operations.collections import collection_call
-from django_keyspace.operations.provisional import is_confirmed
 from tests.node.replicas import TICK_MS, Cluster, Node, payload, put
 
 GET = ("get", 0, b"k")
@@ -93,13 +93,13 @@ def test_an_answer_takes_one_transaction(cluster: Cluster, read: Any, monkeypatc
 )
 def test_rule_60_distinct_voters_in_the_leaders_term_confirm(second: Any, confirms: bool) -> None:
     for voters in (("a.1", "b.1", "c.1", "d.1"), ("a.1", "b.1", "c.1", "d.1", "e.1")):
-        assert is_confirmed(("c", 7, "a.1", voters), [("c", 7, "b.1"), second]) is confirms
+        assert claims.is_confirmed(("c", 7, "a.1", voters), [("c", 7, "b.1"), second]) is confirms
 
 
 def test_rule_60_a_leader_that_is_being_removed_does_not_count() -> None:
     claim = ("c", 7, "a.1", ("b.1", "c.1"))
-    assert not is_confirmed(claim, [("c", 7, "b.1")])
-    assert is_confirmed(claim, [("c", 7, "b.1"), ("c", 7, "c.1")])
+    assert not claims.is_confirmed(claim, [("c", 7, "b.1")])
+    assert claims.is_confirmed(claim, [("c", 7, "b.1"), ("c", 7, "c.1")])
 
 
 def test_rule_61_only_earlier_reports_would_confirm_a_replaced_leader(cluster: Cluster) -> None:
@@ -110,7 +110,7 @@ def test_rule_61_only_earlier_reports_would_confirm_a_replaced_leader(cluster: C
     cluster.leader(old).write(put(b"k", b"new"))
     (record, _, _, _), claim = provisional(old)
     assert payload(record) == b"old"
-    assert is_confirmed(claim, earlier) and not is_confirmed(claim, reports(cluster))
+    assert claims.is_confirmed(claim, earlier) and not claims.is_confirmed(claim, reports(cluster))
 
 
 @pytest.mark.parametrize("read", KEYED_READS, ids=lambda read: read[0])
