@@ -98,7 +98,7 @@ CASES = [
     write("task enqueue", lambda site: site.prepared.enqueue(1), SQL, setup=_task),
     Case("task refresh", lambda site: site.prepared.refresh(), SQL, setup=lambda site: _task(site).enqueue(1)),
     Case("start of a process, to its first cache write", lambda site: _python("-c", FIRST_CACHE_CALL), REDIS),
-    _test_case("test that does nothing", lambda site: None),
+    _test_case("test that does nothing", lambda site: None, 20),
     _test_case("test that sets a cache key", lambda site: cache.set("tested", 1)),
     _test_case("test that saves beside 20 objects", _save_draft, 20),
     _test_case("test that saves beside 2,000 objects", _save_draft, 2_000),
