@@ -70,18 +70,25 @@ class DatabaseCopy:
             return dict.fromkeys(self.records) or None
         store = self._store()
         revision, record_count = store.revision_and_count(self.number)
-        # After a disruption, this may be another file, whose revisions have begun again.
-        if self._revision is not None and store.disruptions == self._disruptions and revision >= self._revision:
-            keys = store.write_logs.take_keys(self.number, range(self._revision + 1, revision + 1))
-            if keys is not None:
-                changes = self._read_keys(store, keys)
-                # The log lacks evictions, which show only in the number of records.
-                if self._count_after(changes) == record_count:
-                    self._revision = revision
-                    return changes or None
+        written_keys = self._take_written_keys(store, revision)
+        if written_keys is not None:
+            changes = self._read_keys(store, written_keys)
+            # The log lacks evictions, which show only in the number of records.
+            if self._count_after(changes) == record_count:
+                self._revision = revision
+                return changes or None
         store.write_logs.restart(self.number)
         self._disruptions = store.disruptions
         return self._compare_all(revision)
+
+    def _take_written_keys(self, store: Store, revision: int) -> set[bytes] | None:
+        """Return the keys that were written after the last refresh and up to a revision; None if the log cannot tell."""
+        if self._revision is None:
+            return None
+        # After a disruption, this may be another file, whose revisions have begun again.
+        if store.disruptions != self._disruptions or revision < self._revision:
+            return None
+        return store.write_logs.take_keys(self.number, range(self._revision + 1, revision + 1))
 
     def _read_keys(self, store: Store, keys: Collection[bytes]) -> Changes:
         """Return the present records of some keys, and those of their tags, which a write adds without naming them."""

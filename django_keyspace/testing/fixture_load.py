@@ -76,4 +76,5 @@ def _undoing(database: Database, before: Records, loaded: Records, prepared: Rec
 
     written = {key: record for key, record in loaded.items() - before.items() if is_undone(key, record)}
     replaced = {key: record for key, record in before.items() - loaded.items() if is_undone(key, record)}
+    # What the load has written is deleted, unless it has replaced a record, which comes back.
     return differences(written, replaced)

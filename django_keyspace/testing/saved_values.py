@@ -62,18 +62,20 @@ def revalidating_writes(execute: Execute, database: int, records: Records, chang
     A restored tag record has a new revision, so the saved values no longer match it. Call this after all other writes.
 
     Arguments:
-        records, changes: what the database held before the rollback, and the changes that have restored it.
+        records: what the database held before the rollback.
+        changes: the changes that have turned those into the saved records.
     """
     saved: ChainMap[bytes, Any] = ChainMap(changes, records)
     has_restored_tags = any(
         record is not None and key.startswith(RESERVED_PREFIX) and key != LOG_KEY for key, record in changes.items()
     )
-    # No record leads from a tag to its values, so a restored tag takes a pass over all of them.
-    for key, record in (records | changes if has_restored_tags else changes).items():
+    # No record leads from a tag to its values, so a restored tag takes a pass over all records.
+    candidates = records | changes if has_restored_tags else changes
+    for key, record in candidates.items():
         if record is None or not is_tagged(record):
             continue
         keys = tag_keys(record)
-        if changes.keys().isdisjoint([key, *keys]):
+        if changes.keys().isdisjoint([key, *keys]):  # the rollback has written neither the value nor its tags
             continue
         if not is_current(record, [saved.get(tag_key) for tag_key in keys]):
             continue

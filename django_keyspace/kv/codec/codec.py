@@ -133,12 +133,11 @@ class Codec:
         columns = decode_entries(_as_array(records), (*names, *former_names, *version_names))
         if columns is None:  # a record is damaged
             return None
-        for name in former_names:
-            if columns.pop(name).count(ABSENT) < len(records):
-                return None
-        if version_names and columns.pop(VERSION_NAME).count(self.meta.version) < len(records):
+        has_former_name = any(value is not ABSENT for name in former_names for value in columns[name])
+        has_other_version = any(version != self.meta.version for version in columns.get(VERSION_NAME, ()))
+        if has_former_name or has_other_version:
             return None
-        return columns
+        return {name: columns[name] for name in names}
 
     def current_data(self, record: bytes) -> Data:
         """Return the data of a record as the model reads it: see :meth:`up_to_date_data`."""

@@ -89,12 +89,11 @@ def matching(codec: Codec, condition: Term, records: list[Found]) -> list[Found]
         passes = codec.evaluator(condition)
         return [key_and_record for key_and_record in records if passes(codec.current_data(key_and_record[1]))]
     batch = DecodedBatch.of(codec, records, [condition])
-    mask = None
-    for required in operands(condition):
-        if mask is not None:  # each condition sees only the objects that have met the earlier ones
-            batch = batch.where(mask)
-        mask = required.evaluate_many(batch)
-        records = list(compress(records, mask))
-        if not records:
+    requirements = operands(condition)
+    for evaluated_count, requirement in enumerate(requirements, 1):
+        is_met = requirement.evaluate_many(batch)
+        records = list(compress(records, is_met))
+        if not records or evaluated_count == len(requirements):
             break
+        batch = batch.where(is_met)  # the next requirement sees only the objects that are left
     return records

@@ -177,10 +177,11 @@ class Cursor:
         return self._skip(records, self._low - offset)
 
     def _offset_without_loading(self, plan: QueryPlan) -> Steps[int]:
-        """Return how many of the objects before the slice may be skipped unseen.
+        """Return how many of the objects before the slice may be skipped unseen: all of them, or none.
 
-        If one of them expires, the slice moves, so a cached value has to expire too. Their records have the deadlines.
-        If those are too many to load, the value expires with the first of all the plan's rows, which may be too early.
+        If one of them expires, the slice moves, so a cached value has to expire too. They are therefore loaded, since their
+        records have the deadlines. If they are too many, this method ends the value with the first of all the plan's rows
+        to expire instead, which may be too early.
         """
         if not self._low or not needs_deadlines(self.storage.meta):
             return self._low

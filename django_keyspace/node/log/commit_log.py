@@ -441,9 +441,9 @@ def _are_small_blocks(calls: list[Call]) -> bool:
             key_count += len(conditions)
             unchecked_calls += call[-1]
         elif name in BY_KEY or is_brief(call):
-            keys = named_keys(call) or ()
             # UNCOUNTED_KEY has no record. A call that names no other key counts as one.
-            keys_in_call = len(keys) - (UNCOUNTED_KEY in keys) or 1
+            record_keys = [key for key in named_keys(call) or () if key != UNCOUNTED_KEY]
+            keys_in_call = max(len(record_keys), 1)
             key_count += keys_in_call
             copied_or_returned_records += keys_in_call if name in _COSTLY_OPERATIONS else 0
         else:
