@@ -170,7 +170,9 @@ def test_second_run_completes_after_an_interruption_at_any_write(
         writes = itertools.count()
 
         def failing(self: Any, name: str, *arguments: Any, writes: Any = writes, limit: int = limit) -> Any:
-            if name in WRITES and next(writes) == limit:
+            # The command also writes to a temporary copy of the backup, before the target changes.
+            is_target = Path(self.store.path).name == f"store{limit}"
+            if is_target and name in WRITES and next(writes) == limit:
                 raise KeyboardInterrupt if limit % 2 else NoConnection("The node is gone.")
             return execute(self, name, *arguments)
 
