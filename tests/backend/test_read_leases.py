@@ -186,9 +186,13 @@ def test_an_invalidated_copy_counts_as_a_miss(location: str, read: str) -> None:
     cache, other = connect(location)
     other.set("k", 1, tags=["a"])
     make_popular(cache, lambda: getattr(cache, read)("k"))
-    assert hits_and_misses_of_reads() == (50, 0)
+    # In a cluster, a read that the followers do not confirm in time is made again, and then counts twice.
+    about_fifty = range(50, 60) if "," in location else [50]
+    hits, misses = hits_and_misses_of_reads()
+    assert hits in about_fifty and misses == 0
     other.invalidate_tags("a")
-    assert hits_and_misses_of_reads() == (0, 50)
+    hits, misses = hits_and_misses_of_reads()
+    assert hits == 0 and misses in about_fifty
 
 
 async def start_waiting_write(location: str) -> tuple[KeyspaceCache, asyncio.Task[Any]]:
