@@ -11,7 +11,7 @@ from django_keyspace import kv  # noqa: F401 - objects are rolled back only once
 from django_keyspace.operations import MODELS_BASE
 from django_keyspace.store import open_store
 from django_keyspace.store.writes import write_logs
-from django_keyspace.testing import rollback
+from django_keyspace.testing import isolated_caches, rollback
 from django_keyspace.testing.database_copy import DatabaseCopy
 
 type Write = Callable[[Any], object]
@@ -57,7 +57,14 @@ def store_of(cache: Any) -> Any:
 
 
 @pytest.fixture
-def cache() -> Any:
+def own_store() -> Iterator[None]:
+    """Keep out the records that other test modules have left in the default store."""
+    with isolated_caches():
+        yield
+
+
+@pytest.fixture
+def cache(own_store: None) -> Any:
     cache: Any = caches["default"]
     cache.set_many({"plain": "old", "counter": 0}, None)
     cache.set("tagged", 1, tags="prices")
@@ -70,7 +77,7 @@ def cache() -> Any:
 
 @pytest.fixture
 def comparisons(cache: Any) -> Iterator[mock.Mock]:
-    """Counts how often all records of a database are read."""
+    """Notes each database whose records are all read."""
     with mock.patch.object(DatabaseCopy, "_compare_all", autospec=True, side_effect=DatabaseCopy._compare_all) as spy:
         yield spy
 
@@ -90,17 +97,20 @@ def test_only_the_written_keys_are_read(cache: Any, comparisons: mock.Mock, name
         with rollback.rolled_back():
             NAMING_WRITES[name](cache)
         require_fixture_state(cache)
-    assert comparisons.call_count == 0
+    compared_locations = {call.args[0].config.location for call in comparisons.call_args_list}
+    assert cache._alias_state.config.location not in compared_locations
 
 
 @pytest.mark.parametrize("name", NAMING_WRITES | OTHER_WRITES)
 def test_the_written_keys_give_the_same_copy_as_a_listing(cache: Any, name: str) -> None:
     with rollback.rolled_back():
         (NAMING_WRITES | OTHER_WRITES)[name](cache)
-        for (_, number), records in rollback.snapshot().items():
-            listed = DatabaseCopy(cache._alias_state.config, number, rollback.setup_engine)
+        config = cache._alias_state.config
+        snapshot = rollback.snapshot()
+        for number in (config.database, rollback.models_number(config)):
+            listed = DatabaseCopy(config, number, rollback.setup_engine)
             listed.refresh()
-            assert records == listed.records
+            assert snapshot[config.location, number] == listed.records
     require_fixture_state(cache)
 
 
