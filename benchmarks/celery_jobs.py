@@ -5,7 +5,7 @@
 
 Each broker has one worker with two processes, which runs jobs that do nothing and store no result. Jobs per second count from the
 first ``delay`` to the start of the last job. The wait is the time from ``delay`` to the start of a job on an idle worker.
-Processor time covers the sender, the worker and the servers. Only the cluster waits for a disk.
+Processor time covers the sender, the worker and the servers. Redis keeps nothing on disk, and the others sync each job.
 
 A second table shows the processor time that each broker takes while there are no jobs, before and after its worker starts.
 Linux only.
@@ -78,7 +78,7 @@ class Subject:
         elif name == "folder":
             location = str(workspace.folder(name))
         elif name == "node":
-            node = stack.enter_context(running_node(durability="interval"))
+            node = stack.enter_context(running_node())
             location, self.pids = node.location, [node.pid]
         else:
             cluster = stack.enter_context(running_cluster())
