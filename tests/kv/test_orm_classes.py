@@ -3,7 +3,7 @@
 import datetime
 import uuid
 from decimal import Decimal
-from typing import Any
+from typing import Any, Generic, TypeVar
 from unittest import mock
 
 import pytest
@@ -94,6 +94,18 @@ def test_the_default_manager_is_the_first_own_one(define: Define) -> None:
     base = define(meta={"abstract": True}, objects=kv.Manager())
     assert define(base, visible=kv.Manager(), others=kv.Manager())._default_manager.name == "visible"
     assert define(base)._default_manager.name == "objects"
+
+
+def test_a_manager_may_name_generic_as_its_first_base(define: Define) -> None:
+    T = TypeVar("T")
+
+    class Newest(Generic[T], kv.Manager[T]):
+        def newest(self) -> T:
+            return self.last()
+
+    things = define(objects=Newest()).objects
+    thing = things.create()
+    assert things.newest() == thing
 
 
 def test_from_queryset_keeps_decorated_methods() -> None:
