@@ -113,6 +113,7 @@ def settings_of(plan: Plan, *, is_old: bool = False) -> RuntimeSettings:
         session_wait_ms=200,
         transfer_retry_ms=500,
         entries_max=plan.entries_max,
+        entries_before_marks=0,  # marks then change most often, and faults are aimed at them
         answers_early=plan.profile.answers_early and not is_old,
     )
 

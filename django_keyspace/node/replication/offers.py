@@ -66,6 +66,10 @@ class Offers:
         self._reply_ticks = holding.idle_ticks_max * 2 // 3
         self._replies: dict[str, _Reply] = {}
         self._has_asked_in_tick = False
+        self._entries_before_marks = parts.settings.entries_before_marks
+        # The tick of the last cache write, or None, and how long the log must be before its burst is worth the marks.
+        self._write_tick: int | None = None
+        self._marks_pay_from_index = 0
         # The membership whose voters are all ready, or None, and those voters without this one.
         self._ready_membership: Membership | None = None
         self._other_voters: list[str] = []
@@ -74,9 +78,9 @@ class Offers:
     # --- Writes -------------------------------------------------------------------------------------------------------
 
     def way(self) -> Way:
-        """Return how to log a write that may be answered early. Such a write also makes the voters get ready."""
+        """Return how to log a write that may be answered early. A burst of them makes the voters get ready."""
         if not self._has_asked_in_tick:
-            self._ask_voters()
+            self._note_write()
         raft = self._driver.raft
         if raft.membership is not self._ready_membership or self._driver.is_full:
             return Way.COMMIT
@@ -147,6 +151,7 @@ class Offers:
         self.held_index = 0
         self._replies = {}
         self._has_asked_in_tick = False
+        self._write_tick = None
         self._ready_membership = None
         self._pace.reset()
 
@@ -165,6 +170,16 @@ class Offers:
         if self._driver.holds_leadership and term == self._driver.term:
             self._replies[voter] = _Reply(word, self._ticks)
             self._check_readiness()
+
+    def _note_write(self) -> None:
+        """Ask the voters once a burst has cost as many syncs as their marks will. A quiet site's lone write must not."""
+        last_index = self._driver.raft.last_index
+        begins_burst = self._write_tick is None or self._ticks - self._write_tick >= self._reply_ticks
+        if begins_burst:
+            self._marks_pay_from_index = last_index + self._entries_before_marks
+        self._write_tick = self._ticks
+        if last_index >= self._marks_pay_from_index:
+            self._ask_voters()
 
     def _ask_voters(self) -> None:
         """Ask the voters to get ready, or to stay so.

@@ -44,6 +44,8 @@ class RuntimeSettings:
         tail_entries: entries before the snapshots that are kept for slow followers, so that a brief outage needs no snapshot.
         session_wait_ms: how long a session read waits for this node to catch up before it is sent to the leader.
         transfer_retry_ms: a snapshot's chunks are resent if they are not acknowledged within this time.
+        entries_before_marks: the entries with which a burst of cache writes begins, before the voters are asked to get
+            ready for early answers. Writing and removing a mark takes that many syncs.
         answers_early: whether this node takes part in early answers. Unlike the rest, this may differ between nodes.
     """
 
@@ -61,6 +63,7 @@ class RuntimeSettings:
     tail_entries: int = 10_000
     session_wait_ms: int = 100
     transfer_retry_ms: int = 1_000
+    entries_before_marks: int = 3
     answers_early: bool = False
 
     @property

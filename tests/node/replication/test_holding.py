@@ -43,7 +43,7 @@ class EarlyCluster(Cluster):
     """
 
     def __init__(self, folder: Path, count: int = 3) -> None:
-        super().__init__(folder, count, answers_early=True, raft_light_entries_max=WINDOW)
+        super().__init__(folder, count, answers_early=True, entries_before_marks=0, raft_light_entries_max=WINDOW)
         self.held: list[int] = []
         self.versions = {node.id: ENTRY_VERSION for node in self}
         for node in self:

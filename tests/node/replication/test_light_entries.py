@@ -9,8 +9,10 @@ import pytest
 
 from django_keyspace.exceptions import LeadershipLost, SessionExpired, TooStale
 from django_keyspace.management.commands.keyspace_status import early_answer_lines
+from django_keyspace.node.replication.holding import IDLE_MS
 from django_keyspace.node.server.monitoring.metrics import GAUGES, Metrics
 from django_keyspace.node.state.entries import ENTRY_VERSION, version_of_entry
+from django_keyspace.node.state.mark import MARK_FILE
 from django_keyspace.operations import MODELS_BASE, Call
 from django_keyspace.operations.early_answers import EarlyCall, marked_if_light, may_read_any
 from django_keyspace.operations.leases import WAIT_MS
@@ -43,7 +45,7 @@ class Site:
         announce_versions(cluster)
         self.session = session_of(self.leader.runtime.log_time_ms())
         self.sequence = 0
-        for _ in range(3):
+        for _ in range(6):
             self.write(cache(b"warm"))
             cluster.run(TICK_MS)
         self.write(cache(b"warm"))
@@ -317,3 +319,16 @@ def test_the_status_says_why_there_are_no_early_answers(site: Site) -> None:
     site.cluster.run(20 * TICK_MS)
     status = site.leader.runtime.describe((), {})
     assert not status["answers_early"] and follower.name in str(status["no_early_answers"])
+
+
+def test_a_quiet_sites_writes_make_no_marks(site: Site) -> None:
+    def is_marked_after(count: int) -> list[bool]:
+        site.cluster.run(2 * IDLE_MS)
+        for _ in range(count):
+            site.write(INCR)
+        site.cluster.run(TICK_MS)
+        return [node.disk.has(MARK_FILE) for node in site.cluster]
+
+    for count in (1, 1, 3):
+        assert is_marked_after(count) == [False] * 3
+    assert is_marked_after(4) == [True] * 3
