@@ -62,7 +62,7 @@ class PairedRemoteEngine(PairedEngine):
     """Checks the store of nodes before the first call, and after each new connection.
 
     A call that opens a connection has reached the node before the check can run. If the check then fails, the caller gets the
-    refusal instead of the result.
+    refusal instead of the result. The same goes for a health check.
     """
 
     def execute(self, *call: Any) -> Any:
@@ -73,10 +73,10 @@ class PairedRemoteEngine(PairedEngine):
         try:
             result = self._engine.execute(*call)
         except LocalError:  # such as a missing key, which the caller might go on to create
-            self._run(pairing.after())
+            self._run(pairing.after(call))
             raise
         if pairing.has_new_connection():
-            self._run(pairing.after())
+            self._run(pairing.after(call))
         return result
 
     read = write = execute
@@ -89,8 +89,8 @@ class PairedRemoteEngine(PairedEngine):
         try:
             result = await self._engine.aexecute(*call)
         except LocalError:
-            await self._arun(pairing.after())
+            await self._arun(pairing.after(call))
             raise
         if pairing.has_new_connection():
-            await self._arun(pairing.after())
+            await self._arun(pairing.after(call))
         return result

@@ -31,7 +31,7 @@ from django_keyspace.backend.pairing.sql_call import SqlCall
 from django_keyspace.backend.pairing.sql_table import Lookup, SqlTable
 from django_keyspace.client.embedded import EmbeddedEngine, Engine
 from django_keyspace.exceptions import OUTAGES, ConfigurationError, KeyspaceError, StorageError, WrongStore
-from django_keyspace.operations import CHANGES, Call, changes_data
+from django_keyspace.operations import CHANGES, HEALTH_CHECKS, Call, changes_data
 from django_keyspace.operations.durability import SYNCHRONIZE
 from django_keyspace.operations.steps import Steps, run_steps
 from django_keyspace.store.files import moved_note
@@ -102,13 +102,13 @@ class Pairing:
         """Return whether the store has to be checked."""
         return monotonic() >= self.due_s or self.has_new_connection()
 
-    def after(self) -> Steps[None]:
+    def after(self, call: Call) -> Steps[None]:
         """Check the store if a call has opened a connection. Raises WrongStore."""
         site = self.site
         if site is not None and self.has_new_connection():
             # An outage must not hide the result of a call that has ended. The check then stays due.
             with contextlib.suppress(*OUTAGES):
-                yield from self._check(site)
+                yield from self._check(site, call)
 
     def before(self, call: Call) -> Steps[None]:
         """Do what is due before a call. Raises WrongStore, or the outage that the call itself would meet."""
@@ -117,8 +117,10 @@ class Pairing:
             self.due_s = math.inf
             self._remote = None
             return
-        if self.is_due():
-            yield from self._check(site)
+        # Unlike the read of the mark, a health check must not wait for a node that restarts. So it goes first.
+        is_checked_afterwards = self._remote is not None and call[0] in HEALTH_CHECKS
+        if self.is_due() and not is_checked_afterwards:
+            yield from self._check(site, call)
         if call[0] not in self.watched:
             return
         try:
@@ -129,10 +131,12 @@ class Pairing:
         except StorageError:
             return  # the call may still fit into a full store, and a later one tries again
 
-    def _check(self, site: Site) -> Steps[None]:
-        """Read the mark, and raise WrongStore if it is not the site's. The next call then checks again."""
+    def _check(self, site: Site, call: Call) -> Steps[None]:
+        """Read the mark for a call, and raise WrongStore if it is not the site's. The next call then checks again."""
         self._refuse_moved_folder(site)
-        self._note_mark(site, (yield from self._read_mark()))
+        # A call that needs no leader must not wait for one here.
+        is_dirty = call[0] in HEALTH_CHECKS or call[:2] == ("at", "dirty")
+        self._note_mark(site, (yield from self._read_mark(is_dirty=is_dirty)))
         # Taken now, because that read may itself have connected.
         connections_opened = self._remote.connections_opened if self._remote else 0
         is_decided = True
@@ -153,11 +157,11 @@ class Pairing:
             sql_call = self._look_up = SqlCall(lambda: table.look_up(site.digest), site.alias, wait_s)
         return sql_call
 
-    def _read_mark(self) -> Steps[Mark]:
+    def _read_mark(self, *, is_dirty: bool = False) -> Steps[Mark]:
         """Return the mark. A missing store is not created, so that ``keyspace_restore --data`` can still use its folder."""
         if self._has_no_store():
             return Mark()
-        return (yield from read_mark(self._config.database))
+        return (yield from read_mark(self._config.database, is_dirty=is_dirty))
 
     def _has_no_store(self) -> bool:
         store = self._store

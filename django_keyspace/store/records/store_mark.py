@@ -10,7 +10,7 @@ from dataclasses import asdict, dataclass
 from typing import Final, Self
 
 from django_keyspace.exceptions import DamagedStore
-from django_keyspace.operations import MODELS_BASE, Value, safe_read
+from django_keyspace.operations import MODELS_BASE, Value, ops, safe_read
 from django_keyspace.operations.steps import Steps
 from django_keyspace.store.records.record import ValueType, payload_of, unchanged
 from django_keyspace.store.records.tag_records import UNCOUNTED_KEY
@@ -73,9 +73,13 @@ class Mark:
         return int(ValueType.BYTES), 0, payload
 
 
-def read_mark(database: int) -> Steps[Mark]:
-    """Return the mark of an alias's database, read at the consistency level of the engine."""
-    record, _ = yield "get_many", MODELS_BASE + database, [MARK_KEY, UNCOUNTED_KEY]
+def read_mark(database: int, *, is_dirty: bool = False) -> Steps[Mark]:
+    """Return the mark of an alias's database, read at the consistency level of the engine, or else from any node."""
+    read = ("get_many", MODELS_BASE + database, [MARK_KEY, UNCOUNTED_KEY])
+    if is_dirty:
+        (record, _), *_ = yield from ops.at("dirty", 0, None, read)
+    else:
+        record, _ = yield read
     return Mark.of_record(record)
 
 

@@ -14,7 +14,7 @@ from django.db import connection, transaction
 
 from django_keyspace.backend.pairing import rules, sql_call
 from django_keyspace.backend.pairing.sql_table import SqlTable
-from django_keyspace.exceptions import WrongStore
+from django_keyspace.exceptions import NoConnection, WrongStore
 from django_keyspace.store.records.record import record_of
 from django_keyspace.store.records.store_mark import Mark, Origin
 from django_keyspace.testing import running_cluster, running_node
@@ -349,3 +349,33 @@ def test_a_cluster_is_recorded_and_survives_a_failover(site: Site, look_ups: lis
         assert look_ups == []
     site.start("records")
     assert is_refused(site.order)
+
+
+@pytest.mark.node
+@pytest.mark.slow
+def test_calls_that_need_no_leader_go_on_without_one(site: Site) -> None:
+    site.migrate()
+    with running_cluster(3) as cluster:
+        site.start(cluster.location, timeout_ms=60_000)
+        site.records.set("invoice", 7)
+        for follower in cluster.followers():
+            follower.kill()
+        for call, result in [
+            (lambda: site.records.dirty_get("invoice"), 7),
+            (lambda: asyncio.run(site.records.adirty_get("invoice")), 7),
+            (lambda: len(site.records.members()["nodes"]), 3),
+        ]:
+            site.start(cluster.location, timeout_ms=10_000)
+            assert call() == result
+
+
+@pytest.mark.node
+def test_a_health_check_does_not_wait_for_the_mark(live_site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    with running_node() as node:
+        live_site.start(node.location)
+        assert is_refused(live_site.records.status)
+        assert is_refused(live_site.records.status), "the second time"
+    live_site.start(node.location)
+    monkeypatch.setattr(rules, "read_mark", lambda *_, **__: pytest.fail("this read would wait for a restart"))
+    with pytest.raises(NoConnection):
+        live_site.records.status()
