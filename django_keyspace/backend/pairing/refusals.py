@@ -16,7 +16,7 @@ def lost_store(alias: str, location: str, mark: Mark, row: Row) -> WrongStore:
     return WrongStore(
         f"The alias {alias!r} has lost its store. SQL records that the site had one at {row.location} on "
         f"{row.recorded_at}, but the store at {location} {finding}. Check LOCATION, the environment and the volume. "
-        f"If the data is gone, {restore}. {_adoption_advice(alias)}"
+        f"If the data is gone, {restore}, and restart the site. {_adoption_advice(alias)}"
     )
 
 

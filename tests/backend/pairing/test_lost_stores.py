@@ -72,6 +72,7 @@ def test_the_refusal_names_both_stores_and_the_remedies(live_site: Site) -> None
         live_site.order()
     for words in (live_site.root / "records", live_site.root / "empty", "keyspace_restore", "keyspace_adopt records"):
         assert str(words) in str(refusal.value)
+    assert "restart the site" in str(refusal.value)
 
 
 def test_a_redis_script_is_refused(live_site: Site, settings: Any) -> None:
