@@ -1,5 +1,6 @@
 """The admin's pages for tasks. They show tasks, retry failed ones, and delete them, but edit none."""
 
+import json
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
@@ -31,7 +32,7 @@ from django_keyspace.task_backend.worker_ids import host_and_pid
 from django_keyspace.task_entries import named_aliases
 
 _FIELDS: Final = (
-    *("id", "path", "state", "worker", "args", "kwargs", "return_value", "tracebacks", "attempts"),
+    *("id", "path", "state", "worker", "arguments", "keyword_arguments", "returned", "tracebacks", "attempts"),
     *("backend", "queue_name", "priority", "run_after"),
     *("enqueued_at", "started_at", "last_attempted_at", "finished_at"),
 )
@@ -94,6 +95,12 @@ def _overview_of(backend: str) -> _Overview:
         return overview._replace(schedules=read_next_runs(options))
     except InvalidSettings as error:
         return overview._replace(error=str(error))
+
+
+def _readable(json_text: str) -> str:
+    """Return stored JSON with its letters unescaped. A lone surrogate stays escaped, since no page can hold one."""
+    text = json.dumps(json.loads(json_text), ensure_ascii=False)
+    return text.encode(errors="backslashreplace").decode()
 
 
 class StoredTaskAdmin(ModelAdmin):
@@ -196,6 +203,18 @@ class StoredTaskAdmin(ModelAdmin):
         if task.status == RUNNING:
             return self.worker(task)
         return task.errors[-1]["exception_class_path"].rpartition(".")[2] if task.errors else None
+
+    @admin.display(description=gettext_lazy("args"))
+    def arguments(self, task: StoredTask) -> str:
+        return _readable(task.args)
+
+    @admin.display(description=gettext_lazy("kwargs"))
+    def keyword_arguments(self, task: StoredTask) -> str:
+        return _readable(task.kwargs)
+
+    @admin.display(description=gettext_lazy("return value"))
+    def returned(self, task: StoredTask) -> str:
+        return self.get_empty_value_display() if task.return_value is None else _readable(task.return_value)
 
     @admin.display(description=gettext_lazy("priority"))
     def priority(self, task: StoredTask) -> int:

@@ -61,6 +61,15 @@ class AdminTests(TestCase):
         page = self.client.post(retry_url, follow=True).text
         assert ("1 failed task will run again." in page, retry_url in page) == (True, False)
 
+    def test_a_tasks_page_shows_letters_beyond_ascii(self) -> None:
+        self.log_in("view")
+        result = shop.echo.enqueue("<Müller>", "\ud800", town="Köln")
+        page_url = f"{LIST}{result.id}/change/"
+        page = self.client.get(page_url).text
+        assert ("&lt;Müller&gt;" in page, "Köln" in page, "\\ud800" in page) == (True, True, True)
+        run_tasks()
+        assert self.client.get(page_url).text.count("Müller") == 2  # the return value has it too
+
     def listed(self, **query: str) -> list[str]:
         return [task.id for task in self.client.get(LIST, query).context["cl"].result_list]
 

@@ -18,7 +18,7 @@ from tests.task_backend import shop
 from tests.task_backend.admin_cases import LIST
 
 CLIPPED_ELEMENTS = """
-return [...document.querySelectorAll("html, .form-row, .form-row *")]
+return [...document.querySelectorAll("html, .form-row, .form-row *, .results")]
     .filter(element => element.scrollWidth > element.clientWidth + 1 && element.clientWidth).length
 """
 CLICK_TWICE = "const button = arguments[0]; button.click(); setTimeout(() => button.click(), 100)"
@@ -60,6 +60,7 @@ class BrowserTests(StaticLiveServerTestCase):
         assert self.messages_after_double_click("_retry") == (["1 failed task will run again."], 1)
         assert len(run_tasks()) == 1
         self.chrome.get(f"{self.live_server_url}{LIST}")
+        assert self.chrome.execute_script(CLIPPED_ELEMENTS) == 0
         self.chrome.find_element("name", "_selected_action").click()
         Select(self.chrome.find_element("name", "action")).select_by_value("retry")
         assert self.messages_after_double_click("index") == (["1 failed task will run again."], 1)

@@ -23,7 +23,7 @@ def run_site_tests(module: str, count: int, folder: Path) -> None:
 
 
 def test_the_admin_of_a_site_with_a_subclass(tmp_path: Path) -> None:
-    run_site_tests("admin_cases", 7, tmp_path)
+    run_site_tests("admin_cases", 8, tmp_path)
 
 
 @pytest.mark.exhaustive
