@@ -102,6 +102,16 @@ def test_a_paused_process_leaves_expired_records_to_others(site: Site, monkeypat
     assert sweeps == [False]
 
 
+@pytest.mark.slow
+def test_a_paused_process_deletes_expired_records_if_no_other_does(site: Site, monkeypatch: Any) -> None:
+    monkeypatch.setattr(maintenance, "_is_locking_upkeep_paused", True)
+    records = caches["records"]
+    store = records._alias_state.safe_engine.store
+    count = 2 * maintenance.SWEEP_RECORDS
+    records.set_many(dict.fromkeys(map(str, range(count)), 0), timeout=0.01)
+    await_condition(lambda: store.counters.expired == count)
+
+
 def test_the_layout_of_a_slot_stays_as_released() -> None:
     sample = b"\x01\x01\x01" + b"\x100123456789abcdef" + b"\x03key".ljust(111, b"\0") + bytes(128)
     with closing(Slot.create()) as slot:

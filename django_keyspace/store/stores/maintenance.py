@@ -46,6 +46,8 @@ _TOUCH_S: Final = 3600.0
 _PAUSE_S_MIN: Final = 0.003
 """Longer than a waiting writer's sleep, so that the writer gets the lock between two steps."""
 SESSIONS_AT_A_TIME: Final = 500
+_UNSWEPT_TICKS_MAX: Final = 2
+"""Each process that has written sweeps at each tick. If a due sweep stands still for so long, there is no such process."""
 
 _is_locking_upkeep_paused = False
 
@@ -54,6 +56,7 @@ def pause_locking_upkeep(is_paused: bool) -> None:
     """Leave the routine upkeep that takes a folder's writer lock to other processes, or resume it. Syncs go on.
 
     This is for a process whose main thread may hold the GIL for long. The upkeep's thread would then hold the lock as long.
+    Expired records are still deleted in a store that no other process tends, since they would fill it.
     """
     global _is_locking_upkeep_paused
     _is_locking_upkeep_paused = is_paused
@@ -141,7 +144,8 @@ class Maintenance(BaseMaintenance):
         self._is_clean = True
         self._recovery_progress: bytes | None = None
         self._has_sync_failed = self._must_write_anew = False
-        self._idle_ticks = 0
+        self._idle_ticks = self._unswept_ticks = 0
+        self._seen_sweep_progress: object = None
         self._lost_pages = LostPages()
         self._next_sessions_check = monotonic() + _SESSIONS_CHECK_S
 
@@ -179,7 +183,7 @@ class Maintenance(BaseMaintenance):
             return False
         is_checkpoint_due = self.sleep(min(pause_s, TICK_S))
         # Only one process continues, or their steps together would leave other writers no pause.
-        if self.is_stopping or _is_locking_upkeep_paused or progress != read_progress():
+        if self.is_stopping or self._leaves_sweep_to_others() or progress != read_progress():
             return False
         self._is_behind = is_checkpoint_due or monotonic() >= ends_s
         return not self._is_behind
@@ -213,9 +217,21 @@ class Maintenance(BaseMaintenance):
         store.count_if_watched()  # otherwise a process that only writes would never check the folder
         store.fit_to_disk()
         self._keep_durable()
-        if not _is_locking_upkeep_paused:
+        if _is_locking_upkeep_paused:
+            self._count_unswept_ticks()
+        if not self._leaves_sweep_to_others():
             self._delete_expired()
+        if _is_locking_upkeep_paused:  # only now, so that its own steps do not pass for those of another process
+            self._seen_sweep_progress = store.sweep_progress()
         super().tick()
+
+    def _count_unswept_ticks(self) -> None:
+        progress = self._store.sweep_progress()
+        stands_still = progress is not None and progress == self._seen_sweep_progress
+        self._unswept_ticks = self._unswept_ticks + 1 if stands_still else 0
+
+    def _leaves_sweep_to_others(self) -> bool:
+        return _is_locking_upkeep_paused and self._unswept_ticks < _UNSWEPT_TICKS_MAX
 
     def _delete_expired(self) -> None:
         self._sweep()
