@@ -6,6 +6,7 @@ import os
 import signal
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cache
@@ -17,6 +18,7 @@ from django_keyspace._platform.threads import DaemonThread
 
 HAS_ALARM: Final = sys.platform != "win32"
 _PARENT_POLL_S: Final = 0.2
+_SHARED_MEMORY: Final = "/dev/shm"
 
 if sys.platform == "win32":
     import ctypes
@@ -149,6 +151,12 @@ else:
                 signal.setitimer(signal.ITIMER_REAL, 0)
             finally:  # the alarm may ring at the last moment
                 signal.signal(signal.SIGALRM, signal.SIG_DFL if former_handler is None else former_handler)
+
+
+def nameless_file() -> IO[bytes]:
+    """Return a new, unbuffered file. A read-only container may have no temporary folder, but has shared memory."""
+    folder = _SHARED_MEMORY if os.access(_SHARED_MEMORY, os.W_OK) else None
+    return tempfile.TemporaryFile(prefix="keyspace-worker-", buffering=0, dir=folder)
 
 
 class Watchdog:

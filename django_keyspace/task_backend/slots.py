@@ -15,7 +15,6 @@ import mmap
 import os
 import struct
 import subprocess
-import tempfile
 from collections.abc import Sequence
 from enum import IntEnum
 from itertools import batched
@@ -25,6 +24,7 @@ from django_keyspace._platform.supervision import (
     die_with_parent,
     inheritable_number,
     inherited_descriptor,
+    nameless_file,
     start_python,
 )
 from django_keyspace.exceptions import ConfigurationError
@@ -71,7 +71,7 @@ class Slot:
     @classmethod
     def create(cls) -> Self:
         """Return a supervisor's end of a new file."""
-        file = tempfile.TemporaryFile(prefix="keyspace-worker-", buffering=0)  # noqa: SIM115 - see close()
+        file = nameless_file()
         file.write(bytes([_FORMAT]).ljust(_SIZE_BYTES, b"\0"))
         return cls(file)
 

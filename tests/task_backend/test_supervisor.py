@@ -2,7 +2,9 @@
 
 import os
 import signal
+import tempfile
 from contextlib import closing
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -110,6 +112,13 @@ def test_a_paused_process_deletes_expired_records_if_no_other_does(site: Site, m
     count = 2 * maintenance.SWEEP_RECORDS
     records.set_many(dict.fromkeys(map(str, range(count)), 0), timeout=0.01)
     await_condition(lambda: store.counters.expired == count)
+
+
+@pytest.mark.skipif(not os.access("/dev/shm", os.W_OK), reason="needs /dev/shm")
+def test_a_slot_needs_no_temporary_folder(tmp_path: Path, monkeypatch: Any) -> None:
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "missing"))
+    with closing(Slot.create()) as slot:
+        assert slot.phase == Phase.STARTING
 
 
 def test_the_layout_of_a_slot_stays_as_released() -> None:
