@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import contextvars
 import gc
 import os
 import signal
@@ -419,7 +420,8 @@ async def test_a_thousand_tasks_share_one_connection(engine: RemoteEngine) -> No
 @needs_proc
 @pytest.mark.exhaustive
 def test_a_thousand_loops_leak_no_descriptor(engine: RemoteEngine) -> None:
-    get = async_to_sync(engine.aexecute)
+    # Each call copies the context, in which the aliases of earlier tests have left their variables.
+    get = partial(contextvars.Context().run, async_to_sync(engine.aexecute))
     get("exists", 0, b"k")
     before = open_descriptors()
     with warnings.catch_warnings():

@@ -61,7 +61,11 @@ def ask_until_answered(cache: KeyspaceCache) -> None:
 
 @pytest.mark.parametrize("consistency", ["safe", pytest.param("session", marks=pytest.mark.exhaustive)])
 @pytest.mark.slow
-def test_pending_deletes_run_before_the_next_read(node: RunningNode, consistency: str) -> None:
+def test_pending_deletes_run_before_the_next_read(
+    node: RunningNode, consistency: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Otherwise a read gives up on a slow retrying thread, and misses while the deletes are still on their way.
+    monkeypatch.setattr(pending_deletes, "PATIENCE_S", 60)
     cache = cache_of(node, consistency=consistency)
     reader = KeyspaceCache(node.location, {"OPTIONS": {"timeout_ms": 20_000}})
     cache.set_many(dict.fromkeys([*DELETES, "other"], "old"), None)
