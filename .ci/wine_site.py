@@ -2,6 +2,7 @@
 
 import _winapi
 import builtins
+import json
 import sys
 from collections.abc import Mapping
 
@@ -55,5 +56,11 @@ class sentinel:
         return self.__name__
 
 
+def encode_frozendict(encoder, value, refuse=json.JSONEncoder.default):
+    """The json module of 3.15 takes a frozendict for a dict."""
+    return dict(value) if isinstance(value, frozendict) else refuse(encoder, value)
+
+
+json.JSONEncoder.default = encode_frozendict
 vars(builtins).setdefault("frozendict", frozendict)
 vars(builtins).setdefault("sentinel", sentinel)

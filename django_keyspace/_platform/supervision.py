@@ -155,7 +155,8 @@ else:
 
 def nameless_file() -> IO[bytes]:
     """Return a new, unbuffered file. A read-only container may have no temporary folder, but has shared memory."""
-    folder = _SHARED_MEMORY if os.access(_SHARED_MEMORY, os.W_OK) else None
+    has_shared_memory = sys.platform == "linux" and os.access(_SHARED_MEMORY, os.W_OK)
+    folder = _SHARED_MEMORY if has_shared_memory else None
     return tempfile.TemporaryFile(prefix="keyspace-worker-", buffering=0, dir=folder)
 
 

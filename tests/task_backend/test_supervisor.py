@@ -2,6 +2,7 @@
 
 import os
 import signal
+import sys
 import tempfile
 from contextlib import closing
 from pathlib import Path
@@ -114,7 +115,7 @@ def test_a_paused_process_deletes_expired_records_if_no_other_does(site: Site, m
     await_condition(lambda: store.counters.expired == count)
 
 
-@pytest.mark.skipif(not os.access("/dev/shm", os.W_OK), reason="needs /dev/shm")
+@pytest.mark.skipif(sys.platform != "linux" or not os.access("/dev/shm", os.W_OK), reason="needs /dev/shm")
 def test_a_slot_needs_no_temporary_folder(tmp_path: Path, monkeypatch: Any) -> None:
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "missing"))
     with closing(Slot.create()) as slot:
