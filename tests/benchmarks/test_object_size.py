@@ -21,5 +21,5 @@ def test_an_event_takes_the_room_that_the_guide_names(tmp_path: Path) -> None:
     done = subprocess.run(command, capture_output=True, text=True, timeout=120)
     assert done.returncode == 0, done.stderr
     (measured_bytes,) = json.loads(result.read_text())["That constraint, and a timeout"]
-    (documented_bytes,) = re.findall(r"an `Event` takes (\d+) bytes", read("docs/start/models.md"))
-    assert measured_bytes == pytest.approx(int(documented_bytes), rel=0.1)
+    (documented_kilobytes,) = re.findall(r"Allow (\d+) kB for a small object", read("docs/start/models.md"))
+    assert measured_bytes == pytest.approx(int(documented_kilobytes) * 1000, rel=0.1)
