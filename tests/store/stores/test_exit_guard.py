@@ -141,6 +141,7 @@ def test_a_worker_of_parallel_tests_does_not_wait_for_its_writes(tmp_path: Path)
     code = """
 from django_keyspace.testing.sandbox import Sandbox
 def job():
+    store._maintenance.wake = lambda: None  # the first write wakes the upkeep, whose sync could come after the last
     with Sandbox():
         save_all()
         return store._opened().checkpoints.is_behind()
