@@ -3,10 +3,11 @@
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
-from django_keyspace.exceptions import Overloaded
+from django_keyspace.exceptions import DiskFailed, NoSpace, Overloaded
 from django_keyspace.node.raft import (
     ADD,
     NOOP,
@@ -23,7 +24,7 @@ from django_keyspace.node.raft import (
 from django_keyspace.node.raft.messages import code_of
 from django_keyspace.node.replication.holding import IDLE_MS
 from django_keyspace.node.replication.offer_pace import PAUSE_MS
-from django_keyspace.node.replication.peer_messages import EARLY_FRAMES, END, HELD, OFFER, RAFT
+from django_keyspace.node.replication.peer_messages import EARLY_FRAMES, END, HELD, OFFER, RAFT, SIGN
 from django_keyspace.node.state.entries import ENTRY_VERSION, ENTRY_VERSION_BASE, is_forget, pack_calls
 from django_keyspace.node.state.identity import Identity, read_identity, write_identity
 from django_keyspace.node.state.mark import MARK_FILE, TAIL_FILE
@@ -366,7 +367,8 @@ def test_rule_22_a_follower_is_not_current_before_it_has_applied_what_was_answer
 
 
 @pytest.mark.parametrize(
-    "frame", [(OFFER, 1, 2), (OFFER, 1, 2, "text"), (OFFER, 1, 0, b""), (HELD, "1", 2), (END, 1, None, 3)]
+    "frame",
+    [(OFFER, 1, 2), (OFFER, 1, 2, "text"), (OFFER, 1, 0, b""), (HELD, "1", 2), (END, 1, None, 3), (SIGN, 1, None)],
 )
 def test_rule_51_a_malformed_frame_is_refused(early: EarlyCluster, frame: tuple[Any, ...]) -> None:
     leader = early.get_ready()
@@ -374,6 +376,30 @@ def test_rule_51_a_malformed_frame_is_refused(early: EarlyCluster, frame: tuple[
     with pytest.raises(BadMessage):
         follower.runtime.receive(leader.id, [frame])
     early.answer(leader, b"new")
+
+
+def test_a_voter_whose_link_was_lost_is_asked_again(early: EarlyCluster) -> None:
+    leader = early.get_ready()
+    follower, _ = early.followers()
+    leader.runtime.peer_lost(follower.id)
+    assert leader.runtime.offers.way() is Way.COMMIT
+    early.answer(early.get_ready(), b"new")
+
+
+def test_a_voter_without_room_for_its_mark_gets_no_offers_until_it_has_room(early: EarlyCluster) -> None:
+    follower, _ = early.followers()
+    with mock.patch.object(follower.runtime.parts.mark, "create", side_effect=NoSpace("The disk is full.")):
+        assert keeps_asking(early, early.leader(), 5 * TICK_MS) == {Way.COMMIT}
+    assert follower.is_up
+    early.answer(early.get_ready(), b"new")
+
+
+def test_a_voter_whose_disk_fails_to_write_its_mark_stops(early: EarlyCluster) -> None:
+    follower, _ = early.followers()
+    with mock.patch.object(follower.runtime.parts.mark, "create", side_effect=DiskFailed("The disk is broken.")):
+        assert keeps_asking(early, early.leader(), 5 * TICK_MS) == {Way.COMMIT}
+    assert not follower.is_up
+    assert "The disk is broken." in follower.reason
 
 
 # --- Restarts ---------------------------------------------------------------------------------------------------------

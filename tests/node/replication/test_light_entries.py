@@ -141,6 +141,16 @@ def test_a_write_that_has_not_asked_waits_for_its_commit(site: Site) -> None:
     assert site.leader.here(b"page") == b"v"
 
 
+@pytest.mark.parametrize("is_size_known", [True, False], ids=["by its request", "by its entry"])
+def test_a_write_that_is_too_large_for_a_light_entry_waits_for_its_commit(site: Site, is_size_known: bool) -> None:
+    site.leader.runtime.offers.entry_bytes_max = 500
+    value = b"x" * 600
+    call = marked_if_light(site.numbered(cache(b"page", value)))
+    results = site.leader.propose(call, size_bytes=len(value) if is_size_known else 100)
+    site.cluster.until(lambda: bool(results))
+    assert site.leader.here(b"page") == value
+
+
 def test_rule_65_a_durable_record_makes_a_write_wait_for_its_commit(site: Site) -> None:
     site.leader.write(put(b"page", b"durable"))
     site.write(cache(b"page", b"cached"))
