@@ -24,7 +24,7 @@ from django_keyspace.node.raft import (
 from django_keyspace.node.raft.messages import code_of
 from django_keyspace.node.replication.holding import IDLE_MS
 from django_keyspace.node.replication.offer_pace import PAUSE_MS
-from django_keyspace.node.replication.peer_messages import EARLY_FRAMES, END, HELD, OFFER, RAFT, SIGN
+from django_keyspace.node.replication.peer_messages import EARLY_FRAMES, END, HELD, OFFER, RAFT, READINESS, SIGN
 from django_keyspace.node.state.entries import ENTRY_VERSION, ENTRY_VERSION_BASE, is_forget, pack_calls
 from django_keyspace.node.state.identity import Identity, read_identity, write_identity
 from django_keyspace.node.state.mark import MARK_FILE, TAIL_FILE
@@ -381,8 +381,10 @@ def test_rule_51_a_malformed_frame_is_refused(early: EarlyCluster, frame: tuple[
 def test_a_voter_whose_link_was_lost_is_asked_again(early: EarlyCluster) -> None:
     leader = early.get_ready()
     follower, _ = early.followers()
+    early.drops = lambda sender, to, frame: frame[0] == READINESS and sender == follower.name
     leader.runtime.peer_lost(follower.id)
-    assert leader.runtime.offers.way() is Way.COMMIT
+    assert keeps_asking(early, leader, 3 * TICK_MS) == {Way.COMMIT}
+    early.cut()
     early.answer(early.get_ready(), b"new")
 
 
