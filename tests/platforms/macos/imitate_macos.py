@@ -128,6 +128,7 @@ def report_memory_in_bytes():
 
 def change_platform():
     sysconfig.get_config_vars()  # found by the platform's name
+    importlib.import_module("ctypes.util")  # on macOS, it looks up functions that Linux does not have
     proxies = sys.modules["_scproxy"] = types.ModuleType("_scproxy")  # urllib imports it
     proxies._get_proxy_settings = proxies._get_proxies = dict
     sys.platform = "darwin"  # multiprocessing then spawns instead of forking
