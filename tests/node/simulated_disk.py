@@ -29,6 +29,16 @@ FILES = (DATA_FILE, CHECKPOINT_FILE, STATE_FILE)
 PAGE_BYTES = 4096
 
 
+@contextmanager
+def locked(folder: Path) -> Iterator[None]:
+    """Keep other threads and processes from changing the disk in a folder."""
+    import fcntl  # tests that import this module are collected on Windows too
+
+    with open(folder / "lock", "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
+
+
 class Disk:
     """The test's side of the disk, and the node that uses it."""
 
@@ -55,10 +65,11 @@ class Disk:
     def copy_after_a_power_cut(self, target: Path) -> None:
         """Fill a folder with the store that a power cut would leave now, as the next boot finds it."""
         target.mkdir()
-        # The node syncs the data before the files that vouch for it, so those have to be read first.
-        for name in (STATE_FILE, CHECKPOINT_FILE, DATA_FILE):
-            if (self.folder / name).exists():
-                (target / name).write_bytes((self.folder / name).read_bytes())
+        # The files must be of one moment. Once a later checkpoint is synced, the store reuses the pages of this one.
+        with locked(self.folder):
+            for name in FILES:
+                if (self.folder / name).exists():
+                    shutil.copyfile(self.folder / name, target / name)
         state = json.loads((target / STATE_FILE).read_text())
         state["boot_id"] = uuid.uuid4().hex
         (target / STATE_FILE).write_text(json.dumps(state))
@@ -126,7 +137,8 @@ class Syncs:
                 if content[at : at + PAGE_BYTES] == page:
                     kept[at : at + PAGE_BYTES] = before[at : at + PAGE_BYTES]
         (self.folder / "new").write_bytes(kept)
-        (self.folder / "new").rename(self.folder / name)
+        with locked(self.folder):
+            (self.folder / "new").rename(self.folder / name)
 
 
 class Lmdb:
