@@ -19,7 +19,7 @@ import lmdb
 from django_keyspace._platform import REPLACES_OPEN_FILES
 from django_keyspace._platform.process_id import process_id
 from django_keyspace._utils.redirects import is_temporary
-from django_keyspace.exceptions import KeyspaceError, LockTimeout, NoSpace, StorageError
+from django_keyspace.exceptions import KeyspaceError, LockTimeout, NoSpace, StorageError, UnknownOutcome
 from django_keyspace.operations import MODELS_BASE, OPERATIONS, WITH_VALUE, Call
 from django_keyspace.operations.collections import COMBINING
 from django_keyspace.operations.durability import TrackedCall
@@ -355,6 +355,7 @@ class Store(WritableStore):
         Raises:
             LocalError: the stored data does not allow the operation.
             LockTimeout, NoSpace, StorageError: the write failed. Nothing was changed.
+            UnknownOutcome: it was applied, but the checkpoint that it has to wait for has failed.
         """
         result = self._write_one(name, arguments)
         if result is _NOT_DONE:
@@ -396,6 +397,7 @@ class Store(WritableStore):
             The result of each, or the :class:`KeyspaceError` of those that failed.
         Raises:
             LockTimeout, StorageError: no operation was applied.
+            UnknownOutcome: as in :meth:`write`, for all of them.
         """
         if len(calls) == 1:
             (call,) = calls
@@ -622,13 +624,22 @@ class Store(WritableStore):
         return drop_excess(results, self.options.reply_bytes_max)
 
     def _advance_checkpoint_if_asked(self, environment: Environment) -> None:
-        """Remove the pin after a commit, and take or request the checkpoint that the commit has asked for."""
+        """Remove the pin after a commit, and take or request the checkpoint that the commit has asked for.
+
+        Raises:
+            UnknownOutcome: the commit is urgent, and a power cut could still undo it.
+        """
         environment.readers.unpin()
         checkpoints = environment.checkpoints
         if checkpoints.is_urgent:
-            # Already logged; the write is committed and must not run again.
-            with contextlib.suppress(lmdb.Error, StorageError):
+            try:
                 checkpoints.catch_up()
+            except (lmdb.Error, StorageError) as error:  # either would tell the caller that nothing was written
+                if environment is self.handle.current:  # otherwise a reentrant call has synced and closed the store
+                    raise UnknownOutcome(
+                        f"The write was applied, but the store {self.path} could not be synced, so a power cut may undo "
+                        "it. Check the disk, and check the write's effect before you repeat it."
+                    ) from error
         elif checkpoints.is_due:
             checkpoints.is_due = False
             self._maintenance.wake()

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from django_keyspace.client import embedded
-from django_keyspace.exceptions import StorageError, UncleanStore
+from django_keyspace.exceptions import StorageError, UncleanStore, UnknownOutcome
 from django_keyspace.operations.durability import SyncRule
 from django_keyspace.store import Store, clock
 from django_keyspace.store.concurrency.reader_table import _PIN_THREAD, ReaderTable
@@ -154,21 +154,70 @@ def test_doubtful_checkpoint_is_refused(store: Store, fault: str) -> None:
     assert data.read_bytes() == before
 
 
+def fail_to_save(*_: object) -> None:
+    raise OSError(errno.EIO, "Input/output error")
+
+
 def test_a_write_that_needs_a_checkpoint_is_refused_while_checkpoints_fail(
     store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def fail(*_: object) -> None:
-        raise OSError(5, "Input/output error")
-
     with monkeypatch.context() as broken:
-        broken.setattr(checkpoints, "save_checkpoint", fail)
-        assert next_id(store) == 1
+        broken.setattr(checkpoints, "save_checkpoint", fail_to_save)
+        with pytest.raises(UnknownOutcome):
+            next_id(store)
         with pytest.raises(StorageError, match="takes no writes until its disk syncs"):
             next_id(store)
     assert store.folder.refresh().clean is None
     put(store, b"lost", kept=True)
     cut_power(store)
     assert records(store) == {b"synced": b"v"} and next_id(store) == 1000
+
+
+def test_an_id_of_a_new_block_is_not_handed_out_if_its_checkpoint_fails(
+    store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert next_id(store, 999) == 999
+    with monkeypatch.context() as broken:
+        broken.setattr(checkpoints, "save_checkpoint", fail_to_save)
+        with pytest.raises(UnknownOutcome, match="a power cut may undo it"):
+            next_id(store)
+    cut_power(store)
+    assert next_id(store) == 1000
+
+
+@pytest.mark.parametrize("is_fast_path", [True, False])
+def test_a_write_with_commit_is_not_acknowledged_if_its_checkpoint_fails(
+    store: Store, monkeypatch: pytest.MonkeyPatch, is_fast_path: bool
+) -> None:
+    store._close()
+    monkeypatch.setattr(folder.Folder, "is_in_use", lambda _: True)  # by a worker with "interval"
+    store = make(Path(store.path), durability="commit", max_bytes=16 * MIB)
+    put(store, b"first", kept=True)
+    with monkeypatch.context() as broken:
+        broken.setattr(store._maintenance, "is_running", is_fast_path)
+        broken.setattr(checkpoints, "save_checkpoint", fail_to_save)
+        with pytest.raises(UnknownOutcome, match="a power cut may undo it"):
+            put(store, b"lost", kept=True)
+    monkeypatch.undo()
+    cut_power(store)
+    assert records(store) == {b"synced": b"v", b"first": b"v"}
+    store._close()
+
+
+def test_an_id_is_handed_out_if_a_signal_handler_closes_the_store_before_its_checkpoint(
+    store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    interrupted = store._opened().checkpoints
+
+    def close_and_catch_up() -> bool:
+        monkeypatch.undo()
+        store.shutdown()
+        return interrupted.catch_up()
+
+    monkeypatch.setattr(interrupted, "catch_up", close_and_catch_up)
+    assert next_id(store) == 1
+    cut_power(store)
+    assert next_id(store) == 1000
 
 
 def test_without_a_pin_each_write_takes_a_checkpoint(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
