@@ -17,6 +17,7 @@ import errno
 import itertools
 import json
 import logging
+import math
 import os
 import random
 import resource
@@ -27,7 +28,7 @@ import sys
 import tempfile
 import traceback
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from multiprocessing import Pipe
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -35,17 +36,17 @@ from typing import Any
 
 import lmdb
 
-from django_keyspace.exceptions import LockTimeout, NoSpace, StorageError, UncleanStore
+from django_keyspace.exceptions import LockTimeout, NoSpace, StorageError, UncleanStore, UnknownOutcome
 from django_keyspace.operations import MODELS_BASE
-from django_keyspace.store import Store
+from django_keyspace.store import Store, clock
 from django_keyspace.store.concurrency.reader_table import ReaderTable
-from django_keyspace.store.environment import environment
+from django_keyspace.store.environment import checkpoints, environment
 from django_keyspace.store.files import checkpoint_file
 from django_keyspace.store.files.folder import CHECKPOINT_FILE, DATA_FILE, STATE_FILE
 from django_keyspace.store.files.page_check import LmdbFile
 from django_keyspace.store.records.record import HEADER_BYTES
 from django_keyspace.store.repair import startup
-from django_keyspace.store.stores import exit_guard
+from django_keyspace.store.stores import exit_guard, standalone, writable
 from django_keyspace.store.stores.maintenance import Maintenance
 from django_keyspace.store.tables import pieces
 from tests.store.helpers import MIB, put, small_options, val
@@ -55,6 +56,7 @@ FILES = (DATA_FILE, CHECKPOINT_FILE, STATE_FILE)
 SEQUENCES = [b"sshop.order\0", b"sshop.item\0"]
 CUTS_PER_RUN = 50
 SMALL_VOLUME_BYTES = MIB
+START_MS = 1_800_000_000_000
 listeners: list[Callable[..., object]] = []
 boots = itertools.count()
 
@@ -112,6 +114,15 @@ def instrument() -> None:
     Store._commit = commit
     Maintenance.start = lambda self: None
     exit_guard._EXIT_WAIT_S = 3600  # the simulator may leave a process frozen
+    # What a store does must not depend on how long a step takes, or a seed would not repeat its run.
+    checkpoints._READER_CHECK_S = 0
+    checkpoints._OVERDUE_S = standalone.SLOW_S = standalone.UPKEEP_STEP_S = writable._SHORT_SYNC_S = math.inf
+    use_clock(itertools.repeat(START_MS))
+
+
+def use_clock(readings_ms: Iterator[int]) -> None:
+    """Replace the clocks of this process. They stand still until a cut, so that all workers agree on the time."""
+    clock.wall_ms = clock.boot_ms = readings_ms.__next__
 
 
 class Disk:
@@ -244,6 +255,8 @@ class Worker:
                     answer = "disk errors", None
                 else:
                     raise
+            except UnknownOutcome:
+                answer = "disk errors", None
             except KeyboardInterrupt:
                 answer = "interrupts", None
             sys.settrace(None)
@@ -309,7 +322,9 @@ class Run:
                         workers[number] = Worker(self.disk.path, worker.durability, worker.source)
                     if choose.random() < (0.5 if event == "ended" else 0.1):
                         self.counts["cuts"] += 1
+                        use_clock(itertools.count(START_MS + 1000))
                         self.reboot(self.disk.cut(choose))
+                        use_clock(itertools.repeat(START_MS))
         finally:
             for worker in workers:
                 worker.kill()
