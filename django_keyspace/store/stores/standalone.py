@@ -636,9 +636,10 @@ class Store(WritableStore):
                 checkpoints.catch_up()
             except (lmdb.Error, StorageError) as error:  # either would tell the caller that nothing was written
                 if environment is self.handle.current:  # otherwise a reentrant call has synced and closed the store
+                    # The message does not say "applied", since this may be only the first step of a save().
                     raise UnknownOutcome(
-                        f"The write was applied, but the store {self.path} could not be synced, so a power cut may undo "
-                        "it. Check the disk, and check the write's effect before you repeat it."
+                        f"The store {self.path} could not be synced during a write. If the write took effect, a power "
+                        "cut may undo it. Check the disk, and check that effect before you repeat the write."
                     ) from error
         elif checkpoints.is_due:
             checkpoints.is_due = False
