@@ -1,8 +1,10 @@
 """Fixtures for all tests: folders for stores, and the clean-up after each test and module."""
 
+import ctypes
 import gc
 import os
 import random
+import sys
 import threading
 from collections.abc import Callable, Generator, Iterator
 from importlib.util import find_spec
@@ -84,6 +86,17 @@ def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) ->
             break
         error = error.__cause__
     return report
+
+
+def pytest_runtest_teardown() -> None:
+    """Forget an exception that the thread still counts as being handled.
+
+    Some tests raise from a trace function at each line. At the edge of an ``except`` block, that skips the step which ends the
+    handling. The exception would then be the context of every error in later tests, and lengthen their tracebacks.
+    """
+    # A fixture with "yield" cannot do this, because a generator has an exception state of its own.
+    if sys.exception() is not None:
+        ctypes.pythonapi.PyErr_SetHandledException(ctypes.py_object(None))
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
