@@ -213,10 +213,10 @@ def shop(django_db_setup: None, django_db_blocker: Any) -> Iterator[Any]:
 
         @tags.register
         class Product(Base):
-            topics = models.ManyToManyField("Topic")
+            topics = models.ManyToManyField("UnregisteredTopic")
 
-        class Topic(Base):
-            pass
+        class UnregisteredTopic(Base):
+            """A registration goes by the label and lasts for the process, so no other test may use this name."""
 
         class Book(Product):
             class Meta:
@@ -228,11 +228,11 @@ def shop(django_db_setup: None, django_db_blocker: Any) -> Iterator[Any]:
                 app_label = "django_keyspace"
 
     with django_db_blocker.unblock(), connection.schema_editor() as editor:
-        for model in (Topic, Product, Book):
+        for model in (UnregisteredTopic, Product, Book):
             editor.create_model(model)
-    yield Product, Topic, Book, Offer
+    yield Product, UnregisteredTopic, Book, Offer
     with django_db_blocker.unblock(), connection.schema_editor() as editor:
-        for model in (Book, Product, Topic):
+        for model in (Book, Product, UnregisteredTopic):
             editor.delete_model(model)
 
 
