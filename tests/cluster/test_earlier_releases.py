@@ -156,7 +156,11 @@ class Workers:
             have_written = all(now["writes"] >= then["writes"] + 2 for then, now in pairs)
             return have_written and all(now["from_memory"] > then["from_memory"] + 100 for then, now in pairs)
 
-        await_true(has_passed, "the workers do not write, or do not read from memory")
+        try:
+            await_true(has_passed, "the workers do not write, or do not read from memory")
+        except AssertionError as error:
+            error.add_note(f"Their statistics went from {before} to {self.statistics()}.")
+            raise
 
     def finish(self, location: str) -> None:
         """End the workers, and check that no call has failed, no read was stale, and no write was lost."""
